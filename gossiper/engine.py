@@ -58,12 +58,12 @@ class GossipEngine(MembershipEngine):
         self.set_time(now)
         # For the core, the event of a job is only a wakeup. It must still detect a pause before a run starts.
         core_event = TimerDue() if isinstance(event, JobEvent) else event
+        job_effects = self._coordination.prepare(event)
         if self.lifecycle.is_starting:
             changes, core_effects = self.handle_while_starting(core_event)
             self._coordination.observe(changes)
-            return [*core_effects]
+            return [*job_effects, *core_effects]
 
-        job_effects = self._coordination.prepare(event)
         changes, core_effects = self.apply(core_event)
         leader_changes, layer_effects = self._coordination.step(core_event, changes)
         published_changes, final_effects = self.spread(core_event, changes, wake_at=self._coordination.due)

@@ -45,7 +45,7 @@ class LifecycleError(GossipError):
 
 
 class JoinError(GossipError):
-    """This node cannot join, for example because its address is in use, it was removed, or no member replies."""
+    """This node cannot join, for example because the members have another secret, or none of them replies."""
 
 
 class NotRunningError(GossipError):

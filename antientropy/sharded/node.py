@@ -232,6 +232,7 @@ class ShardedNode:
         stack.push_async_callback(service.stop)
         await self.gossiper.start()
         stack.push_async_callback(self._stop_gossiper)
+        await self.gossiper.wait_joined()  # A node that has not found its cluster must not create a roster.
         self.gossiper.metrics.add_source(service.metrics.samples, TEXTS)
         stack.callback(service.metrics.add_source(self._reporter.collect_samples))
         await self._ring.open()

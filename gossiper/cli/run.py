@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from gossiper.config import GossipConfig
-from gossiper.errors import LifecycleError, LocalStateError, NotRunningError
+from gossiper.errors import JoinError, LifecycleError, LocalStateError, NotRunningError
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.member.reports import event_to_dict
 from peerkit.cli import format_json_line
@@ -55,8 +55,12 @@ async def _run(member: AsyncGossiper, web: str | None, output: EventWriter) -> N
         return
     try:
         await member.start()
+        await member.wait_joined()
     except NotRunningError:  # a signal arrived during startup
         return
+    except JoinError:
+        await member.stop()
+        raise
     print_task = asyncio.create_task(_print_events(member, page_url, output))
     stop_waiter = asyncio.create_task(member.wait_stopped())
     await asyncio.wait({print_task, stop_waiter}, return_when=asyncio.FIRST_COMPLETED)

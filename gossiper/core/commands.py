@@ -63,6 +63,9 @@ class Commands:
         """
         if self._local.stopped:
             raise NotRunningError("this node has announced its shutdown and no longer accepts operations")
+        # No peer would learn of the departure, although it is reported as done.
+        if not self._local.generation and isinstance(command, LeaveRequested | RemoveRequested | AssassinateRequested):
+            raise LifecycleError("this member has not joined a cluster; try again when it has")
         match command:
             case Publish():
                 return [*self._local.publish(command)]

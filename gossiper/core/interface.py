@@ -55,8 +55,8 @@ class CoreInterface:
 
     @property
     def is_reachable(self) -> bool:
-        """Whether the live peers, if there are any, count on this node."""
-        return self._engine.lifecycle.is_reachable
+        """Whether the live peers, if there are any, count on this node. One that has not joined counts as alone."""
+        return self._engine.lifecycle.is_reachable or self._engine.lifecycle.is_starting
 
     @property
     def is_member(self) -> bool:

@@ -92,6 +92,7 @@ class Attachments:
                 await self._protocol_loop.run(self._enter_standby)
 
     async def _leave_standby(self) -> None:
+        await self._runner.progress.wait_while_progressing(self._runner.is_prepared)
         self._runner.set_standby(is_on_standby=False)
 
     async def _enter_standby(self) -> None:

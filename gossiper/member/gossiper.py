@@ -33,7 +33,7 @@ from gossiper.member import arguments
 from gossiper.member.attachments import Attachments
 from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
-from gossiper.member.direct_calls import DirectCalls
+from gossiper.member.direct_calls import DirectCalls, attaching_to
 from gossiper.member.jobs import TaskJobs, ThreadJobs, build_schedule
 from gossiper.member.lazy_admin import add_admin_service
 from gossiper.member.protocol_loop import (
@@ -168,14 +168,17 @@ class AsyncGossiper(GossiperBase):
                 raise
 
     async def start(self) -> None:
-        """Join the cluster: load or create the identity, open the port, contact the seeds and start gossiping.
+        """Open the port, join the cluster, and start the attachments and the jobs.
 
-        The attachments and then the jobs start next. If an attachment fails, the member stops and raises its error.
+        This returns once the member has joined and its attachments have caught up, after 2 seconds without progress,
+        or after 10 seconds in all. The rest continues in the background. Until it has joined or founded a cluster, the
+        member answers from what it knows, does not lead and is not ready. Use :meth:`wait_joined` to insist on a join.
+
+        If an attachment cannot be entered, the member stops and raises its error.
 
         Raises:
             LocalStateError: The port is in use, the data directory is locked, corrupt, full or read-only, or this
                 gossiper has already been started.
-            JoinError: The cluster rejected this node, or the node is not a seed and could not reach any member.
             NotRunningError: :meth:`stop` was called during startup.
             asyncio.CancelledError: The call was canceled. All resources have been released.
         """
@@ -201,6 +204,22 @@ class AsyncGossiper(GossiperBase):
             atexit.register(self._stop_at_exit, os.getpid())
         self._jobs.start()
 
+    async def wait_joined(self) -> None:
+        """Wait until this member has joined or founded a cluster, and its attachments have caught up.
+
+        An attachment that calls this waits only for the join.
+
+        Raises:
+            JoinError: All seeds reject this member, for example because of another secret, or no member has replied
+                for ``join_timeout_seconds``. The member keeps trying, so this method can be called again.
+            LocalStateError: The data directory cannot be used. The gossiper has stopped.
+            NotRunningError: The gossiper has not been started, or has stopped.
+        """
+        await self._loop.run(self._runner.wait_joined)
+        if attaching_to.get() is not self._calls:
+            await self._loop.run(self._runner.progress.wait, self._runner.is_prepared)
+            self._runner.check_running()
+
     def _stop_at_exit(self, owner_pid: int) -> None:
         if os.getpid() == owner_pid:  # a forked child must not stop its parent's gossiper
             self._loop.wait(self._stop_after_jobs if self._attachments.can_exit else self._runner.stop)
@@ -208,7 +227,7 @@ class AsyncGossiper(GossiperBase):
     def attach(self, factory: Callable[[AsyncGossiper], AbstractAsyncContextManager[object]]) -> None:
         """Let this member start and stop a resource, on the event loop on which the gossiper is started.
 
-        The member enters its attachments in order after it has joined. It exits them in reverse order after its jobs
+        The member enters its attachments in order during :meth:`start`. It exits them in reverse order after its jobs
         and running handlers have ended, and before it announces its shutdown. It also exits them after :meth:`abort`
         and after it has stopped by itself. An exception during an exit is logged.
 
@@ -500,7 +519,9 @@ class AsyncGossiper(GossiperBase):
                     await asyncio.sleep(self.config.interval_seconds)
                     current_view = [(view.endpoint, view.liveness) for view in self.members()]
                     # Cassandra ignores liveness here, so it may settle while all peers appear down (CASSANDRA-18543).
-                    all_confirmed = all(liveness is not Liveness.UNKNOWN for _, liveness in current_view)
+                    all_confirmed = self.has_joined and all(
+                        liveness is not Liveness.UNKNOWN for _, liveness in current_view
+                    )
                     stable_polls = stable_polls + 1 if current_view == previous_view and all_confirmed else 0
                     previous_view = current_view
         return stable_polls >= SETTLED_POLLS_MIN
@@ -728,14 +749,17 @@ class Gossiper(GossiperBase):
             self._runner.watchdog.record_heartbeat(within_seconds)
 
     def start(self) -> None:
-        """Join the cluster and start gossiping. The gossiper is stopped automatically at interpreter exit.
+        """Open the port, join the cluster, and start the attachments and the jobs. The interpreter's exit stops them.
 
-        The attachments and then the jobs start next. If an attachment fails, the member stops and raises its error.
+        This returns once the member has joined and its attachments have caught up, after 2 seconds without progress,
+        or after 10 seconds in all. The rest continues in the background. Until it has joined or founded a cluster, the
+        member answers from what it knows, does not lead and is not ready. Use :meth:`wait_joined` to insist on a join.
+
+        If an attachment cannot be entered, the member stops and raises its error.
 
         Raises:
             LocalStateError: The port is in use, the data directory is locked, corrupt, full or read-only, or this
                 gossiper has already been started.
-            JoinError: The cluster rejected this node, or the node is not a seed and could not reach any member.
             NotRunningError: :meth:`stop` was called during startup.
         """
         self._start()
@@ -899,6 +923,7 @@ class Gossiper(GossiperBase):
     _start = _make_blocking(AsyncGossiper.start)
     _stop = _make_blocking(AsyncGossiper.stop)
     abort = _make_blocking(AsyncGossiper.abort)
+    wait_joined = _make_blocking(AsyncGossiper.wait_joined)
     wait_stopped = _make_blocking(AsyncGossiper.wait_stopped)
     wait_settled = _make_blocking(AsyncGossiper.wait_settled)
     publish = _make_blocking(AsyncGossiper.publish)

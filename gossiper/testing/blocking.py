@@ -63,7 +63,12 @@ class BlockingCluster(ClusterBase[Gossiper]):
         self.close()
 
     def start_node(
-        self, endpoint: str | None = None, *, setup: Callable[[Gossiper], object] | None = None, **config_changes: Any
+        self,
+        endpoint: str | None = None,
+        *,
+        setup: Callable[[Gossiper], object] | None = None,
+        wait: bool = True,
+        **config_changes: Any,
     ) -> Gossiper:
         """Start a new node.
 
@@ -72,6 +77,7 @@ class BlockingCluster(ClusterBase[Gossiper]):
                 unused endpoint of 10.0.0.1:7000, 10.0.0.2:7000 and so on.
             setup: A function that receives the gossiper before it starts, for example to create its shared maps.
                 :meth:`restart` calls it again with the new gossiper.
+            wait: Whether to wait until the node has joined, as ``wait_joined()`` does.
             **config_changes: :class:`~gossiper.GossipConfig` settings that override those of the cluster.
 
         Returns:
@@ -84,7 +90,7 @@ class BlockingCluster(ClusterBase[Gossiper]):
             LifecycleError: The cluster has been closed.
         """
         with self._start_lock:
-            return self._start(*self._configure_node(endpoint, config_changes), setup)
+            return self._start(*self._configure_node(endpoint, config_changes), setup, wait=wait)
 
     def stop(self, gossiper: Gossiper) -> None:
         """Stop a node gracefully, so that it announces its shutdown to the other nodes.
@@ -107,11 +113,12 @@ class BlockingCluster(ClusterBase[Gossiper]):
         gossiper.abort()
         gossiper.stop()  # Wait for the threads of its jobs, and remove its exit handler.
 
-    def restart(self, gossiper: Gossiper, **config_changes: Any) -> Gossiper:
+    def restart(self, gossiper: Gossiper, *, wait: bool = True, **config_changes: Any) -> Gossiper:
         """Restart a stopped or killed node with the same identity.
 
         Args:
             gossiper: The node that was stopped or killed.
+            wait: Whether to wait until the node has joined, as ``wait_joined()`` does.
             **config_changes: :class:`~gossiper.GossipConfig` settings to change, such as a new ``listen`` endpoint.
 
         Returns:
@@ -124,7 +131,9 @@ class BlockingCluster(ClusterBase[Gossiper]):
             LifecycleError: The cluster has been closed.
         """
         with self._start_lock:
-            return self._start(*self._configure_restart(gossiper, config_changes), self._setups.get(gossiper))
+            return self._start(
+                *self._configure_restart(gossiper, config_changes), self._setups.get(gossiper), wait=wait
+            )
 
     def close(self) -> None:
         """Heal the network, stop all nodes and delete their identities.
@@ -177,12 +186,20 @@ class BlockingCluster(ClusterBase[Gossiper]):
         """
         self._wait(lambda: self.differences(*gossipers), timeout_seconds)
 
-    def _start(self, config: GossipConfig, endpoint: str, setup: Callable[[Gossiper], object] | None) -> Gossiper:
+    def _start(
+        self, config: GossipConfig, endpoint: str, setup: Callable[[Gossiper], object] | None, *, wait: bool
+    ) -> Gossiper:
         config, options = self._prepare_start(config, endpoint)
         try:
             gossiper = Gossiper(config, **options)
             self._set_up(gossiper, setup)
             gossiper.start()
+            try:
+                if wait:
+                    gossiper.wait_joined()
+            except BaseException:
+                gossiper.stop()
+                raise
         finally:
             self._starting_endpoints.remove(endpoint)
         self._nodes[gossiper.endpoint] = gossiper

@@ -314,6 +314,7 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
         *,
         clock: Clock | None = None,
         setup: Callable[[AsyncGossiper], object] | None = None,
+        wait: bool = True,
         **config_changes: Any,
     ) -> AsyncGossiper:
         """Start a new node.
@@ -325,6 +326,7 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
                 system clock otherwise.
             setup: A function that receives the gossiper before it starts, for example to create its shared maps.
                 :meth:`restart` calls it again with the new gossiper.
+            wait: Whether to wait until the node has joined, as ``wait_joined()`` does.
             **config_changes: :class:`~gossiper.GossipConfig` settings that override those of the cluster.
 
         Returns:
@@ -341,7 +343,7 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
         config, endpoint = self._configure_node(endpoint, config_changes)
         if clock is not None:
             self._clock_functions[endpoint] = clock
-        return await self._start(config, endpoint, setup)
+        return await self._start(config, endpoint, setup, wait=wait)
 
     async def stop(self, gossiper: AsyncGossiper) -> None:
         """Stop a node gracefully, so that it announces its shutdown to the other nodes.
@@ -363,11 +365,12 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
         self._untrack(gossiper)
         await gossiper.abort()
 
-    async def restart(self, gossiper: AsyncGossiper, **config_changes: Any) -> AsyncGossiper:
+    async def restart(self, gossiper: AsyncGossiper, *, wait: bool = True, **config_changes: Any) -> AsyncGossiper:
         """Restart a stopped or killed node with the same identity.
 
         Args:
             gossiper: The node that was stopped or killed.
+            wait: Whether to wait until the node has joined, as ``wait_joined()`` does.
             **config_changes: :class:`~gossiper.GossipConfig` settings to change, such as a new ``listen`` endpoint.
 
         Returns:
@@ -381,7 +384,7 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
         """
         config, endpoint = self._configure_restart(gossiper, config_changes)
         self._clock_functions.setdefault(endpoint, self._clock_functions[gossiper.endpoint])
-        return await self._start(config, endpoint, self._setups.get(gossiper))
+        return await self._start(config, endpoint, self._setups.get(gossiper), wait=wait)
 
     async def close(self) -> None:
         """Stop all nodes, including hung ones, and delete their identities.
@@ -404,13 +407,19 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
         self._finish_closing(errors)
 
     async def _start(
-        self, config: GossipConfig, endpoint: str, setup: Callable[[AsyncGossiper], object] | None
+        self, config: GossipConfig, endpoint: str, setup: Callable[[AsyncGossiper], object] | None, *, wait: bool
     ) -> AsyncGossiper:
         config, options = self._prepare_start(config, endpoint)
         try:
             gossiper = AsyncGossiper(config, clock=self._get_clock(endpoint), **options)
             self._set_up(gossiper, setup)
             await gossiper.start()
+            try:
+                if wait:
+                    await gossiper.wait_joined()
+            except BaseException:
+                await gossiper.stop()
+                raise
         finally:
             self._starting_endpoints.remove(endpoint)
         self._nodes[gossiper.endpoint] = gossiper

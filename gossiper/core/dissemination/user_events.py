@@ -13,11 +13,12 @@ Source: Serf's user events.
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import replace
 
 from gossiper.core.dissemination.replay import ReplayWindows
-from gossiper.core.dissemination.rumours import RumourQueue
-from gossiper.core.model.effects import Effect, Notify
+from gossiper.core.dissemination.rumours import EVENT_SECONDS_MAX, UNACKNOWLEDGED_EVENTS_MAX, RumourQueue
+from gossiper.core.model.effects import Effect, Notify, Warn
 from gossiper.core.model.messages import Rumour, UserEvent
 from gossiper.core.state.cluster import ClusterState
 from gossiper.errors import PublishError
@@ -37,6 +38,8 @@ class UserEvents:
         self._state = state
         self._rumours = rumours
         self._replay_windows = ReplayWindows()
+        self._held = deque[tuple[float, UserEvent]]()
+        """The local events that wait for this node to join, with the monotonic times at which they expire."""
 
     def broadcast(self, event: UserEvent) -> list[Effect]:
         """Queue an event of the local application for all members.
@@ -50,7 +53,29 @@ class UserEvents:
         _check_sizes(event)
         self.lamport_time += 1
         event = replace(event, generation=self._state.sender.generation, lamport_time=self.lamport_time)
-        return [self._spread(event)]
+        if event.generation:
+            return [self._spread(event)]
+        self._held.append((self._state.now.monotonic + EVENT_SECONDS_MAX, event))
+        return [Notify(event), *self.expire_held()]
+
+    def expire_held(self) -> list[Effect]:
+        """Give up the events that are too old or too many, so that the application never waits for the join."""
+        held, effects = self._held, list[Effect]()
+        while held and (len(held) > UNACKNOWLEDGED_EVENTS_MAX or held[0][0] <= self._state.now.monotonic):
+            held.popleft()
+            effects.append(Warn("undelivered", "a broadcast reached no other member: this member has not joined"))
+        return effects
+
+    def take_held(self) -> list[UserEvent]:
+        """Remove and return the events that wait for this node to join."""
+        events = [event for _, event in self._held]
+        self._held.clear()
+        return events
+
+    def release_held(self) -> None:
+        """Queue those events for the peers, now that this node has a generation."""
+        for event in self.take_held():
+            self._rumours.add_event(replace(event, generation=self._state.sender.generation))
 
     def handle_rumour(self, message: Rumour) -> list[Effect]:
         """Deliver the new user events in ``message``, and queue them for forwarding."""

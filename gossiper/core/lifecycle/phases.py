@@ -2,7 +2,7 @@
 
 It runs from ``TRANSITIONS``. These invariants hold:
 
-1. A node publishes nothing and probes nobody while it is SEARCHING or CHECKING. It only fills its view.
+1. A node sends none of its values and probes nobody while it is SEARCHING or CHECKING. It only fills its view.
 2. A node leads only as a MEMBER, so it knows the claims of the others, or has searched for them in vain.
 3. A node that its live peers cannot reach is not ready, and owns no keys. One without live peers is just the last.
 """

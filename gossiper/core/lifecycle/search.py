@@ -1,4 +1,4 @@
-"""The search for the cluster, which ends with the decision to join it, to start it, or to give up.
+"""The search for the cluster, which ends with the decision to join it or to found it. It never gives up.
 
 The node sends SYNs in generation 0, and merges the replies into its ordinary view. Members answer such a SYN without
 learning anything from it, and starting nodes answer with an empty ACK.
@@ -9,7 +9,6 @@ Source: Cassandra's ``Gossiper.doShadowRound``.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -61,7 +60,8 @@ class Search:
     """Calls the targets of a starting node, and decides. The engine calls :meth:`step` after every event.
 
     Attributes:
-        outcome: What the node inherits if it may start its generation, the error if not, or None until that is known.
+        outcome: What the node inherits if it may start its generation, or None until it may.
+        progress_count: The number of replies and failures that have brought the decision closer.
         targets: The addresses that are called.
         clocks: The clocks of the nodes that have replied.
         members_that_replied: The advertised endpoints of the members that have replied.
@@ -73,10 +73,12 @@ class Search:
         lifecycle: Lifecycle,
         digests: DigestExchange,
         request: JoinRequest,
-        former_peers: Mapping[str, str],
+        targets: Targets,
     ) -> None:
-        self.outcome: Inheritance | JoinError | None = None
-        self.targets = Targets(state, former_peers)
+        self.outcome: Inheritance | None = None
+        self.progress_count = 0
+        self._rejection = ""
+        self.targets = targets
         self.clocks = PeerClocks()
         self.members_that_replied: dict[str, None] = {}
         self._state, self._lifecycle, self._digests, self._request = state, lifecycle, digests, request
@@ -101,9 +103,12 @@ class Search:
 
     def _set_seeds(self, seeds: tuple[str, ...], errors: tuple[str, ...]) -> None:
         """Start or continue the search with ``seeds``. ``errors`` describe the sources that could not be read."""
-        self.targets.set_seeds(seeds, is_complete=not errors)
-        # Seeds that were discovered late get the full time to reply.
-        if self._started_at == math.inf or (self._seed_errors and self.targets.seeds and not errors):
+        targets = self.targets
+        before = (targets.is_seed, bool(targets.seeds))
+        targets.set_seeds(seeds, is_complete=not errors)
+        # Otherwise a node that discovers its seeds late, or itself among them, would found a cluster without asking.
+        if self._started_at == math.inf or (targets.is_seed, bool(targets.seeds)) > before:
+            self.progress_count += 1
             self._started_at = self._state.now.monotonic
         self._seed_errors = errors
 
@@ -112,10 +117,9 @@ class Search:
         if self.outcome is not None or self._started_at == math.inf or not self._lifecycle.is_starting:
             return []
         try:
-            self.outcome = self._decide()
+            self.outcome, self._rejection = self._decide(), ""
         except JoinError as error:
-            self.outcome = error
-            return []
+            self._rejection = str(error)
         if self.outcome is not None:
             return self._list_warnings()
         if self._source is not None:
@@ -172,6 +176,8 @@ class Search:
     def _handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
         """Process an ACK. ``peer`` is the address that was called, which may differ from the advertised one."""
         state, endpoint = self._state, ack.sender.endpoint
+        if peer not in self.targets.outcomes and endpoint not in self.members_that_replied:
+            self.progress_count += 1
         if self._source == peer:
             self._source = None
         if syn.as_of_ms in self._looped_syns_ms:
@@ -198,6 +204,7 @@ class Search:
             self._checking_since, self._reported_at = min(self._checking_since, now), now
         elif new_count:  # Ask again only after progress, because rejected states would be sent again without end.
             self._progressed_at = now
+            self.progress_count += 1
             if self._source is None and self._lifecycle.phase is Phase.SEARCHING:
                 self._source = peer
                 return [self._call(peer)]
@@ -225,8 +232,10 @@ class Search:
         peer, effects = failure.peer, list[Effect]()
         if self._source == peer:
             self._source = None
+        if peer not in self.targets.outcomes and failure.reason != "deadline":
+            self.progress_count += 1
         if self.targets.record_failure(failure):
-            text = f"starting without seed {peer}, which is stalled or belongs to another program: {failure.detail}"
+            text = f"starting without {peer}, which is stalled or belongs to another program: {failure.detail}"
             effects.append(Warn(f"skipped {peer}", text))
         if failure.reason == "deadline" and not self.members_that_replied:
             effects.append(Disconnect(peer))  # A host name may resolve to another address by now.
@@ -297,22 +306,40 @@ class Search:
             JoinError: If it has searched for long enough, but must not start a cluster.
         """
         targets = self.targets
-        if not (targets.seeds or targets.former_peers or self._seed_errors):
+        if not (targets.current or self._seed_errors):
             if self._request.replace is not None:
                 raise JoinError(
                     f"cannot replace {self._request.replace}: there is no seed to contact; configure `seeds`"
                 )
             return True
-        if not self._is_rejected_by_all():
-            if not self._is_replacement_pending() and self._has_waited_for_others():
-                return True
-            if self._waited_seconds < self._request.timeout_seconds:
-                return False
-        raise self._build_search_error()
+        return not self._is_replacement_pending() and self._has_waited_for_others()
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether this node cannot join until somebody corrects a setting or a clock."""
+        return self.outcome is None and (bool(self._rejection) or self._is_rejected_by_all())
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the join timeout has passed, and no member is sending its states."""
+        since = max(self._started_at, self._progressed_at)
+        is_searching = self.outcome is None and self._lifecycle.phase is Phase.SEARCHING
+        return is_searching and self._state.now.monotonic - since >= self._request.timeout_seconds
+
+    def describe(self) -> str:
+        """Return why this node has not joined, for the operator."""
+        if self._started_at == math.inf:
+            return "the seeds are being looked up"
+        if self.members_that_replied and not (self._rejection or self.is_overdue):
+            return f"receiving the states of the members from {next(iter(self.members_that_replied))}"
+        return self._rejection or str(self._build_search_error())
 
     def _is_rejected_by_all(self) -> bool:
-        outcomes = [self.targets.outcomes.get(peer) for peer in self.targets.current]
-        return not self._seed_errors and all(outcome is not None and outcome.is_permanent for outcome in outcomes)
+        targets = self.targets
+        peers = (*targets.seeds, *targets.former_peers)
+        if not peers or self._seed_errors:
+            return False
+        return all(peer in targets.outcomes and targets.outcomes[peer].is_permanent for peer in peers)
 
     def _is_replacement_pending(self) -> bool:
         """Return True if this node must replace another, and its former peers do not show that it already has."""
@@ -322,18 +349,20 @@ class Search:
     def _has_waited_for_others(self) -> bool:
         """Return True if this node is entitled to start the cluster, and no other node is expected to do so."""
         targets = self.targets
-        # While a source of seeds cannot be read, there may be a cluster that this node does not know about.
-        is_seed, was_member = targets.is_seed and not self._seed_errors, bool(targets.former_peers)
-        if is_seed and all(map(self._yields_to_this_node, targets.current)):
+        if self._waited_seconds >= self._request.timeout_seconds and (targets.is_seed or targets.former_peers):
             return True
-        if self._waited_seconds >= self._request.timeout_seconds and (is_seed or was_member):
+        if self._is_rejected_by_all():
+            return False
+        # While a source of seeds cannot be read, there may be a cluster that this node does not know about.
+        is_seed = targets.is_seed and not self._seed_errors
+        if is_seed and all(map(self._yields_to_this_node, targets.current)):
             return True
         return self._has_waited_for_absent_peers() and (is_seed or self._may_stand_in_for_seeds())
 
     def _may_stand_in_for_seeds(self) -> bool:
         targets = self.targets
         # A seed that is also starting takes precedence. Behind a load balancer, nobody knows that it is a seed.
-        has_alias = any(peer != endpoint for peer, endpoint in targets.starting.items())
+        has_alias = any(targets.starting.get(seed, seed) != seed for seed in targets.seeds)
         return has_alias or (bool(targets.former_peers) and targets.starting.keys().isdisjoint(targets.seeds))
 
     def _yields_to_this_node(self, peer: str) -> bool:
@@ -365,7 +394,7 @@ class Search:
                 detail = "connection refused"  # The text of gRPC names the port, so a range would repeat it.
             peers_by_detail.setdefault(detail, []).append(peer)
         attempts = [f"{format_port_ranges(group)} ({detail})" for detail, group in peers_by_detail.items()]
-        if {outcome and outcome.reason for outcome in outcomes} == {UNTRUSTED}:
+        if self._is_rejected_by_all() and self.targets.outcomes[peers[0]].reason == UNTRUSTED:
             return JoinError(f"cannot join cluster {cluster_name!r} through {attempts[0]}")
         problem = (
             f"reached no member of cluster {cluster_name!r} in {self._waited_seconds:.1f} s; "

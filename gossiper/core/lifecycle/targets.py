@@ -20,6 +20,8 @@ from gossiper.errors import CONNECTION_REFUSED
 
 #: The number of intervals after which a target is called again, unless there is a reason to hurry.
 RETRY_INTERVALS: Final = 5
+#: The number of first attempts that are only one interval apart, because the seed may be starting at the same time.
+QUICK_ATTEMPTS: Final = 5
 #: The number of seeds on the local machine up to which all of them are called at once.
 SEEDS_WITHOUT_SCAN_MAX: Final = 8
 #: The maximum number of ports that are scanned at a time, not counting those that take longer than an interval.
@@ -46,28 +48,30 @@ _STARTING: Final = Outcome("starting", "it is also starting; one node must list 
 
 
 class Targets:
-    """The seeds and the peers of an earlier run.
+    """The seeds, the peers of an earlier run, and the other ports in this node's range.
 
     Attributes:
         seeds: The seeds other than this node.
         former_peers: The host ids of the peers of an earlier run, by endpoint.
+        siblings: The other endpoints in this node's range of ports.
         is_seed: Whether this node may start a cluster, because it is in the seed list or the list is empty.
         outcomes: The last outcome of each target that has not replied as a member.
         starting: The advertised endpoint of each target that is starting too.
         skipped: The scanned ports that accepted a connection but did not reply.
     """
 
-    def __init__(self, state: ClusterState, former_peers: Mapping[str, str]) -> None:
+    def __init__(self, state: ClusterState, former_peers: Mapping[str, str], siblings: tuple[str, ...]) -> None:
         self.seeds: tuple[str, ...] = ()
         self.former_peers = dict(former_peers)
+        self.siblings = siblings
         self.is_seed = False
         self.outcomes: dict[str, Outcome] = {}
         self.starting: dict[str, str] = {}
-        self.skipped: list[str] = []
+        self.skipped: dict[str, None] = {}
         self._state = state
         self._interval_seconds = state.table.local.interval_seconds
         self._scanned: frozenset[str] = frozenset()
-        self._scans_in_flight: dict[str, float] = {}
+        self._in_flight: dict[str, float] = {}
         self._waiting: dict[str, None] = {}
         self._called: frozenset[str] = frozenset()
         self._called_at = -math.inf
@@ -80,7 +84,9 @@ class Targets:
         self.seeds = tuple(seed for seed in seeds if seed != endpoint and self._self_contacts[seed] < SELF_CONTACTS_MAX)
         self.is_seed |= endpoint in seeds or (is_complete and not seeds)
         local_seeds = frozenset(filter(self.is_on_local_host, self.seeds))
-        self._scanned = local_seeds if self.is_seed and len(local_seeds) > SEEDS_WITHOUT_SCAN_MAX else frozenset()
+        self._scanned = frozenset(self.siblings) - local_seeds
+        if self.is_seed and len(local_seeds) > SEEDS_WITHOUT_SCAN_MAX:
+            self._scanned |= local_seeds
 
     def is_on_local_host(self, peer: str) -> bool:
         """Return True if ``peer`` is another port of the host that this node advertises."""
@@ -89,14 +95,14 @@ class Targets:
     @property
     def is_scanning(self) -> bool:
         """Whether the seeds include a large range of local ports."""
-        return bool(self._scanned)
+        return not self._scanned.isdisjoint(self.seeds)
 
     @property
     def current(self) -> tuple[str, ...]:
-        """The endpoints to call. At first these are the seeds, and later also the former peers (CASSANDRA-13851)."""
-        if self._attempt_count < 2 and not all(map(self.is_absent, self.seeds)):
+        """The endpoints to call. At first these are the seeds, and later also the others (CASSANDRA-13851)."""
+        if self._attempt_count < 2 and not all(seed in self.outcomes for seed in self.seeds):
             return self.seeds
-        return tuple(dict.fromkeys((*self.seeds, *self.former_peers)))
+        return tuple(dict.fromkeys((*self.seeds, *self.former_peers, *self.siblings)))
 
     def is_absent(self, peer: str) -> bool:
         """Return True if ``peer`` cannot be a member."""
@@ -111,39 +117,43 @@ class Targets:
     def take_due(self, *, is_urgent: bool) -> list[str]:
         """Return the targets to call now. A call may have been lost, so all are called repeatedly (CASSANDRA-8072)."""
         now = self._state.now.monotonic
-        wait_seconds = self._interval_seconds * (1 if is_urgent or self.starting else RETRY_INTERVALS)
+        is_urgent |= self._attempt_count < QUICK_ATTEMPTS or not self.starting.keys().isdisjoint(self.seeds)
+        wait_seconds = self._interval_seconds * (1 if is_urgent else RETRY_INTERVALS)
         if now - self._called_at >= wait_seconds - TIMER_TOLERANCE_SECONDS or not self._called.issuperset(self.current):
             self._attempt_count += 1
             self._called_at, self._called = now, frozenset(self.current)
-            self._waiting |= dict.fromkeys(peer for peer in self.current if peer not in self._scans_in_flight)
+            self._waiting |= dict.fromkeys(peer for peer in self.current if peer not in self._in_flight)
         peers = [peer for peer in self._waiting if peer not in self._scanned]
         for peer in peers:
             del self._waiting[peer]
+            self._in_flight[peer] = now
         return peers + self._take_scans()
 
     def _take_scans(self) -> list[str]:
         now, peers = self._state.now.monotonic, list[str]()
-        first_seed = self._find_first_starting_seed()
-        busy_count = sum(now - sent_at < self._interval_seconds for sent_at in self._scans_in_flight.values())
+        scanner = self._find_scanner()
+        scan_times = [sent_at for peer, sent_at in self._in_flight.items() if peer in self._scanned]
+        busy_count = sum(now - sent_at < self._interval_seconds for sent_at in scan_times)
         for peer in list(self._waiting):
             if busy_count + len(peers) >= SCANS_IN_FLIGHT_MAX:
                 break
             del self._waiting[peer]
-            if first_seed in (None, peer):
-                self._scans_in_flight[peer] = now
+            if scanner in (None, peer):
+                self._in_flight[peer] = now
                 peers.append(peer)
         return peers
 
-    def _find_first_starting_seed(self) -> str | None:
-        """Return the starting seed with the lowest endpoint, or None if none takes precedence over this node."""
-        seeds = [(endpoint, peer) for peer, endpoint in self.starting.items() if peer in self.seeds]
-        return min(seeds)[1] if seeds and min(seeds)[0] < self._state.endpoint else None
+    def _find_scanner(self) -> str | None:
+        """Return the starting node that scans in place of this one, if any. It has the lowest endpoint."""
+        equals = self.seeds if self.is_seed else self.siblings
+        nodes = [(endpoint, peer) for peer, endpoint in self.starting.items() if peer in equals]
+        return min(nodes)[1] if nodes and min(nodes)[0] < self._state.endpoint else None
 
     # -- outcomes ----------------------------------------------------------------------------------------------------
 
     def end_call(self, peer: str) -> None:
         """Record that a call has failed, or that another node has replied to it."""
-        self._scans_in_flight.pop(peer, None)
+        self._in_flight.pop(peer, None)
         # Otherwise nodes that wait for each other behind one load balancer would all give it up, and start clusters.
         self._self_contacts.pop(peer, None)
 
@@ -153,7 +163,7 @@ class Targets:
 
     def record_self_contact(self, peer: str) -> None:
         """Record that a call to ``peer`` has reached this node, and try again or give that address up."""
-        self._scans_in_flight.pop(peer, None)
+        self._in_flight.pop(peer, None)
         self.is_seed |= peer in self.seeds
         self._self_contacts[peer] += 1
         if self._self_contacts[peer] < SELF_CONTACTS_MAX:
@@ -174,5 +184,5 @@ class Targets:
         )
         self.outcomes[peer] = Outcome(failure.reason, failure.detail, failure.is_permanent or is_skipped)
         if is_skipped:
-            self.skipped.append(peer)
+            self.skipped[peer] = None
         return is_skipped

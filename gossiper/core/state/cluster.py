@@ -46,7 +46,7 @@ from gossiper.core.model.events import (
     EndpointView,
     StateChanged,
 )
-from gossiper.core.model.member import Member
+from gossiper.core.model.member import LivenessState, Member
 from gossiper.core.model.messages import EndpointState, Liveness, Sender, VersionedValue, is_within_state_limits
 from gossiper.core.model.versions import Now
 from gossiper.core.state.departures import Departure, Departures
@@ -98,7 +98,7 @@ class ClusterState:
     ) -> None:
         self.sender = sender
         self.endpoint, self.cluster_name = sender.endpoint, sender.cluster_name
-        local = Member(sender.endpoint, 0, interval_ms, now.monotonic)
+        local = Member(sender.endpoint, 0, interval_ms, now.monotonic, state=LivenessState.UP)
         self.table = EndpointTable(local, now, has_verdicts=has_verdicts)
         self.overlay = Overlay(self.table, neighbor_count)
         self.quarantine = Quarantine()
@@ -178,7 +178,8 @@ class ClusterState:
             if is_within_state_limits(local.values):
                 break
             self.purge_tombstones(tombstone_version)
-        self.hosts.resolve(local)
+        if local.generation:
+            self.hosts.resolve(local)
 
     def purge_tombstones(self, up_to_version: int) -> None:
         """Purge local tombstones up to ``up_to_version``. Peers behind that version will receive the full state."""

@@ -73,7 +73,7 @@ class LocalEndpoint:
         """Whether this node has stopped generating heartbeats and handling requests."""
         self._state = state
         self._pending_requests: list[Publish] = []
-        self._started_at = 0.0
+        self._started_at = state.now.monotonic
         """The monotonic time from which ticks are counted."""
         self._pending_generation = 0
         """The generation that is waiting to be persisted, or 0 if there is none."""

@@ -73,6 +73,10 @@ class EndpointTable:
             return None
         return member
 
+    def list_with_local(self) -> list[Member]:
+        """Return all members. Before its first generation, the local node takes the place of its predecessor."""
+        return list({**self._members, self.local.endpoint: self.local}.values())
+
     # -- plausibility ------------------------------------------------------------------------------------------------
 
     @property
