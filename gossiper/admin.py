@@ -41,7 +41,6 @@ from peerkit.values import decode_value, encode_value
 
 logger = get_logger(__name__)
 
-NOT_READY_MESSAGE: Final = "node is not ready"
 GOSSIP_ENDED_MESSAGE: Final = "gossip has ended on this node; restart it"
 DRAINED_MESSAGE: Final = "this node was drained and is no longer serving; restart it"
 LEFT_CLUSTER_MESSAGE: Final = (
@@ -79,6 +78,7 @@ def _rpc(method: Callable[[Any, Any], Awaitable[Any]]) -> Callable[[Any, Any, An
 
     @functools.wraps(method)
     async def handler(self: GossipAdmin, request: Message, context: Any) -> Any:
+        await self.check_joined(context)
         return await self.await_response(context, method(self, request))
 
     return handler
@@ -89,13 +89,14 @@ def _operation(method: Callable[[Any, Any], Coroutine[Any, Any, Any]]) -> Callab
 
     @functools.wraps(method)
     async def handler(self: GossipAdmin, request: Message, context: Any) -> Any:
+        await self.check_joined(context)
         return await self.run_operation(context, method(self, request), method.__name__.lower())
 
     return handler
 
 
 class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
-    """The admin service of one node. Calls fail with UNAVAILABLE until the node has started.
+    """The admin service of one node. Calls fail with UNAVAILABLE until the node has joined.
 
     Every member has one. To supply an ``application``, replace it with
     ``node.add_service(GossipAdmin(node, application).register)``.
@@ -117,6 +118,11 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         """Add this service to a gRPC server that has not been started yet."""
         admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(self, require_admin(server, self._node.credentials))
 
+    async def check_joined(self, context: Any) -> None:
+        """Abort the RPC if the node has not joined, because its view would pass for a healthy cluster of one."""
+        if not self._node.has_joined:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, self._node.not_ready_reason())
+
     async def await_response(self, context: Any, work: Awaitable[Any]) -> Any:
         """Await ``work`` and return its result. Abort the RPC with the matching status code on an expected error."""
         try:
@@ -124,9 +130,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         except LifecycleError as error:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
         except NotRunningError:
-            if self._has_started():
-                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, self._describe_ended_gossip())
-            await context.abort(grpc.StatusCode.UNAVAILABLE, NOT_READY_MESSAGE)
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, self._describe_ended_gossip())
         except _NotFoundError as error:
             await context.abort(grpc.StatusCode.NOT_FOUND, str(error))
         except (ValueError, PublishError) as error:
@@ -331,12 +335,6 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         """Raise LifecycleError if ``endpoint`` must not be removed through gossip alone."""
 
     # -- node state --------------------------------------------------------------------------------------------------
-
-    def _has_started(self) -> bool:
-        try:
-            return bool(self._node.endpoint)
-        except NotRunningError:
-            return False
 
     def _get_local_view(self) -> EndpointView:
         local_view = self._node.member(self._node.endpoint)

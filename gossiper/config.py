@@ -75,8 +75,8 @@ class GossipConfig(SecuritySettings):
         seeds: The endpoints to contact first, each as ``host:port``, ``host:7000-7019``, ``file:/path``,
             ``dns:name:port`` or ``srv:name``. A node starts a new cluster if it has no seeds, or if it is a seed and
             finds no member at the other seeds. Default: none.
-        join_timeout_seconds: How long startup searches for the cluster before it fails or, on a seed, starts a new
-            cluster. A peer that refuses the connection does not delay startup, but one that does not reply does.
+        join_timeout_seconds: How long a seed searches for the cluster before it founds one, and ``wait_joined()``
+            before it fails. A peer that refuses the connection does not delay a seed, but one that is silent does.
             A node that finds no member at seeds on other hosts does not lead before this time has passed.
             Default: 30 gossip intervals, but at least 10 seconds.
         initial_status: The status after startup: "NORMAL", or "BOOT" until the application calls

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
-from antientropy.errors import ServiceStoppedError, StoreError
+from antientropy.errors import RepairRequestError, ServiceStoppedError, StoreError
 from antientropy.gossip import reserve_repair_service
 from antientropy.repair.metrics import TEXTS
 from antientropy.repair.models import RepairUpdate
@@ -48,7 +48,7 @@ class _Service(RepairService):
     def __init__(
         self, gossiper: Gossiper | AsyncGossiper, stores: dict[str, ScannedStore], transport: PeerTransport | None
     ) -> None:
-        self._members = GossipMembership(gossiper)
+        self._gossiper, self._members = gossiper, GossipMembership(gossiper)
         replicas = {keyspace: ScannedReplica(store) for keyspace, store in stores.items()}
         super().__init__(replicas, self._members, transport=transport, get_credentials=lambda: gossiper.credentials)
 
@@ -63,6 +63,8 @@ class _Service(RepairService):
 
     async def repair(self, keyspace: str, *arguments: Any, **options: Any) -> AsyncGenerator[RepairUpdate, None]:
         self._check_started()
+        if not self._gossiper.has_joined:  # It would complete the repair as the only replica.
+            raise RepairRequestError(f"cannot repair, because {self._gossiper.not_ready_reason()}")
         stopped = [
             view.endpoint
             for view in self._members.list_replicas(keyspace)
@@ -219,7 +221,7 @@ class Replicator(_ReplicatorBase[Gossiper]):
             what did.
 
         Raises:
-            RepairError: The gossiper is not running, or another repair on this member did not finish in time.
+            RepairError: The gossiper is not running or has not joined, or its previous repair did not finish in time.
         """
         return self._gossiper.run_async(lambda _: self._repair())
 
@@ -257,6 +259,6 @@ class AsyncReplicator(_ReplicatorBase[AsyncGossiper]):
             what did.
 
         Raises:
-            RepairError: The gossiper is not running, or another repair on this member did not finish in time.
+            RepairError: The gossiper is not running or has not joined, or its previous repair did not finish in time.
         """
         return await self._repair()

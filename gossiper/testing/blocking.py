@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 
 from gossiper import DeliveryError
 from gossiper.config import GossipConfig
+from gossiper.member.arguments import check_flag
 from gossiper.member.gossiper import Gossiper
 from gossiper.testing.cluster import ClusterBase
 
@@ -89,6 +90,7 @@ class BlockingCluster(ClusterBase[Gossiper]):
             JoinError: The cluster rejected the node, or the node could not reach any member.
             LifecycleError: The cluster has been closed.
         """
+        check_flag("wait", wait)
         with self._start_lock:
             return self._start(*self._configure_node(endpoint, config_changes), setup, wait=wait)
 
@@ -130,6 +132,7 @@ class BlockingCluster(ClusterBase[Gossiper]):
             JoinError: The cluster rejected the node, or the node could not reach any member.
             LifecycleError: The cluster has been closed.
         """
+        check_flag("wait", wait)
         with self._start_lock:
             return self._start(
                 *self._configure_restart(gossiper, config_changes), self._setups.get(gossiper), wait=wait

@@ -22,7 +22,7 @@ from gossiper.config import GossipConfig
 from gossiper.core.model.endpoints import expand_port_range
 from gossiper.core.model.events import EndpointView
 from gossiper.errors import DeliveryError, LifecycleError
-from gossiper.member.arguments import check_endpoint, check_seconds, check_text, reject_type
+from gossiper.member.arguments import check_endpoint, check_flag, check_seconds, check_text, reject_type
 from gossiper.member.base import GossiperBase
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.member.runner import Clock, system_clock
@@ -338,6 +338,7 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
             JoinError: The cluster rejected the node, or the node could not reach any member.
             LifecycleError: The cluster has been closed.
         """
+        check_flag("wait", wait)
         if clock is not None:
             _check_function("clock", clock)
         config, endpoint = self._configure_node(endpoint, config_changes)
@@ -382,6 +383,7 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
             JoinError: The cluster rejected the node, or the node could not reach any member.
             LifecycleError: The cluster has been closed.
         """
+        check_flag("wait", wait)
         config, endpoint = self._configure_restart(gossiper, config_changes)
         self._clock_functions.setdefault(endpoint, self._clock_functions[gossiper.endpoint])
         return await self._start(config, endpoint, self._setups.get(gossiper), wait=wait)

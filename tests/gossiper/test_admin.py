@@ -17,7 +17,6 @@ from gossiper.admin import (
     _LIVENESS_TO_PROTO,
     DRAINED_MESSAGE,
     LEFT_CLUSTER_MESSAGE,
-    NOT_READY_MESSAGE,
     GossipAdmin,
     get_resident_memory_bytes,
 )
@@ -204,9 +203,17 @@ def test_a_node_that_has_not_started_is_not_ready() -> None:
             "Drain": {},
             "ReloadSeeds": {},
         }.items():
-            assert await call_and_get_error(admin, method, **fields) == (grpc.StatusCode.UNAVAILABLE, NOT_READY_MESSAGE)
+            code, message = await call_and_get_error(admin, method, **fields)
+            assert (code, "starting" in message) == (grpc.StatusCode.UNAVAILABLE, True)
 
     asyncio.run(main())
+
+
+@cluster_of(0)
+async def test_a_node_that_has_not_joined_names_the_cause(cluster: Members) -> None:
+    node = await cluster.start_node(seeds=("127.0.0.1:7000",), wait=False)
+    code, message = await call_and_get_error(GossipAdmin(node), "GetClusterView")
+    assert (code, "127.0.0.1:7000" in message) == (grpc.StatusCode.UNAVAILABLE, True)
 
 
 # -- operations --------------------------------------------------------------------------------------------------------

@@ -84,8 +84,9 @@ def test_same_name_with_another_users_secret_is_another_cluster(
         eventually(lambda: all(len(member.members()) >= 2 for member in members))
         users = ["".join(str(view.get("user")) for view in member.members()) for member in members]
         assert users == ["annann", "bobbob", "annann", "bobbob"]
+        stranger = stack.enter_context(Gossiper(name, listen="127.0.0.1:0", seeds=[members[0].endpoint]))
         with pytest.raises(JoinError, match="secret"):
-            Gossiper(name, listen="127.0.0.1:0", seeds=[members[0].endpoint]).start()
+            stranger.wait_joined()
 
 
 USER_SCRIPT: Final = """
@@ -95,13 +96,15 @@ from peerkit.tls.secret import generate_secret
 
 # The other user may be unable to read the installation, so root loads every module first, with unrelated secrets.
 with Gossiper("warm-up", listen="127.0.0.1:0", secret=generate_secret()) as g, contextlib.suppress(JoinError):
-    Gossiper("warm-up", listen="127.0.0.1:0", seeds=[g.endpoint], secret=generate_secret()).start()
+    with Gossiper("warm-up", listen="127.0.0.1:0", seeds=[g.endpoint], secret=generate_secret()) as stranger:
+        stranger.wait_joined()
 name, uid = sys.argv[1], int(sys.argv[2])
 os.setgroups([]), os.setgid(uid), os.setuid(uid)
 
 def can_join(**settings):
     try:
-        with Gossiper(name, listen="127.0.0.1:0", join_timeout_seconds=2, **settings):
+        with Gossiper(name, listen="127.0.0.1:0", join_timeout_seconds=2, **settings) as member:
+            member.wait_joined()
             return True
     except JoinError:
         return False

@@ -108,5 +108,6 @@ def test_three_rolling_restarts_rotate_the_secret_under_load(
                 with pytest.raises(UnreachableError, match="secret"):
                     client.get(b"key 0")
     monkeypatch.setenv("GOSSIPER_SECRET", f"{old},{new}")
-    with pytest.raises(JoinError, match="secret"):
-        Gossiper("test", listen="127.0.0.1:0", seeds=[node.peers for node in nodes]).start()
+    stranger = Gossiper("test", listen="127.0.0.1:0", seeds=[node.peers for node in nodes])
+    with stranger, pytest.raises(JoinError, match="secret"):
+        stranger.wait_joined()

@@ -104,10 +104,11 @@ class Search:
     def _set_seeds(self, seeds: tuple[str, ...], errors: tuple[str, ...]) -> None:
         """Start or continue the search with ``seeds``. ``errors`` describe the sources that could not be read."""
         targets = self.targets
-        before = (targets.is_seed, bool(targets.seeds))
+        was_seed = targets.is_seed
         targets.set_seeds(seeds, is_complete=not errors)
         # Otherwise a node that discovers its seeds late, or itself among them, would found a cluster without asking.
-        if self._started_at == math.inf or (targets.is_seed, bool(targets.seeds)) > before:
+        is_discovery = targets.is_seed != was_seed or (self._seed_errors and targets.seeds and not errors)
+        if self._started_at == math.inf or is_discovery:
             self.progress_count += 1
             self._started_at = self._state.now.monotonic
         self._seed_errors = errors
@@ -349,12 +350,12 @@ class Search:
     def _has_waited_for_others(self) -> bool:
         """Return True if this node is entitled to start the cluster, and no other node is expected to do so."""
         targets = self.targets
-        if self._waited_seconds >= self._request.timeout_seconds and (targets.is_seed or targets.former_peers):
+        # While a source of seeds cannot be read, there may be a cluster that this node does not know about.
+        is_seed = targets.is_seed and not self._seed_errors
+        if self._waited_seconds >= self._request.timeout_seconds and (is_seed or targets.former_peers):
             return True
         if self._is_rejected_by_all():
             return False
-        # While a source of seeds cannot be read, there may be a cluster that this node does not know about.
-        is_seed = targets.is_seed and not self._seed_errors
         if is_seed and all(map(self._yields_to_this_node, targets.current)):
             return True
         return self._has_waited_for_absent_peers() and (is_seed or self._may_stand_in_for_seeds())

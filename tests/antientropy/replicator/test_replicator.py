@@ -501,3 +501,12 @@ async def test_sharded_node_does_not_share_its_gossiper() -> None:
     ShardedNode(second, MemoryRowStore())
     with pytest.raises(ConfigError, match="replicator"):
         AsyncReplicator(second, "own", list, len)
+
+
+def test_member_that_has_not_joined_refuses_to_repair() -> None:
+    @in_cluster
+    async def scenario(cluster: MemoryCluster) -> None:
+        store = Store({"a": (1, "x")})
+        await cluster.start_node(setup=store.attach, seeds=("127.0.0.1:7000",), wait=False)
+        with pytest.raises(RepairError, match="not joined"):
+            await store.repair()

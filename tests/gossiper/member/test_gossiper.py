@@ -136,8 +136,9 @@ async def test_restart_increases_the_generation_and_keeps_the_host_id(start: Nod
 async def test_other_cluster_is_rejected_and_logged_once(start: NodeFactory, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     seed = await start()
+    rejected_node = await start(cluster_name="other", seeds=(seed.endpoint,))
     with pytest.raises(JoinError, match="'other'"):
-        await start(cluster_name="other", seeds=(seed.endpoint,))
+        await rejected_node.wait_joined()
     foreign_node = await start(cluster_name="other")
     foreign_node._loop.call(foreign_node._runner.dispatch, SeedsChanged((seed.endpoint,)))
     metric_name = "gossiper_refused_total"
@@ -147,7 +148,7 @@ async def test_other_cluster_is_rejected_and_logged_once(start: NodeFactory, cap
     assert [view.endpoint for view in seed.members()] == [seed.endpoint]
     assert [view.endpoint for view in foreign_node.members()] == [foreign_node.endpoint]
     lines = [record.getMessage() for record in caplog.records if "cluster" in record.getMessage()]
-    assert 1 <= len(lines) <= 2, f"expected one or two log lines, got {lines}"
+    assert 1 <= len(lines) <= 3, f"expected at most one log line per node, got {lines}"
 
 
 async def test_a_stopped_gossiper_stays_stopped(start: NodeFactory) -> None:

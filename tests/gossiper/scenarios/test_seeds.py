@@ -127,7 +127,7 @@ async def test_missing_seed_file_is_reported_after_timeout(
     start_time = asyncio.get_running_loop().time()
     with pytest.raises(JoinError, match=error_pattern):
         await cluster.start_node(A, seeds=(*seeds, f"file:{tmp_path / 'seeds'}"), join_timeout_seconds=20.0)
-    assert 20 <= asyncio.get_running_loop().time() - start_time < 22
+    assert 20 <= asyncio.get_running_loop().time() - start_time < 24
 
 
 @cluster_of(2)
@@ -273,7 +273,8 @@ async def test_members_seeded_by_load_balancer_form_one_cluster(
             for node in nodes:
                 await stack.enter_async_context(node)
         await cluster.converged(*nodes, timeout_seconds=20)
-    assert not [record for record in caplog.records if "rejected" in record.message and record.levelname != "INFO"]
+    warnings = [record.message for record in caplog.records if record.levelname != "INFO"]
+    assert not [text for text in warnings if "rejected" in text and "keeps trying" not in text]
 
 
 @pytest.mark.parametrize("order", [(A, B), (B, A)])
@@ -308,9 +309,10 @@ async def test_members_that_started_separately_merge_behind_round_robin_load_bal
 )
 @cluster_of(0)
 async def test_nodes_that_cannot_form_cluster_report_reason(cluster: Members, nodes: Any, error_pattern: str) -> None:
-    results = await asyncio.gather(
-        *(create_named_member(cluster, *node).start() for node in nodes), return_exceptions=True
-    )
+    members = [create_named_member(cluster, *node) for node in nodes]
+    await asyncio.gather(*(member.start() for member in members))
+    results = await asyncio.gather(*(member.wait_joined() for member in members), return_exceptions=True)
+    await asyncio.gather(*(member.stop() for member in members))
     assert [type(result) for result in results] == [JoinError, JoinError]
     with pytest.raises(JoinError, match=error_pattern):
         raise results[0]  # type: ignore[misc]  # checked above to be an exception

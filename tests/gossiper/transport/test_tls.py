@@ -164,8 +164,9 @@ async def test_certificate_problems_are_reported_at_startup(
         (None, "plaintext"),
     ):
         async with AsyncGossiper(make_config(other, plaintext=other is None)) as a:
-            with pytest.raises(JoinError, match=keyword):
-                await AsyncGossiper(make_config(foreign, a)).start()
+            async with AsyncGossiper(make_config(foreign, a)) as b:
+                with pytest.raises(JoinError, match=keyword):
+                    await b.wait_joined()
             await wait_until(lambda: any(a.endpoint in line and keyword in line for line in caplog.messages))  # noqa: B023 - awaited within the iteration
 
 

@@ -175,11 +175,13 @@ def test_rejection_by_all_peers_fails_immediately() -> None:
 
 def test_syn_is_retried_and_then_includes_saved_peers() -> None:
     node, sent = StartingNode(Cluster(0), saved_peers=save(B, C)), []
-    for _ in range(7):
+    for _ in range(11):
         sent.append([call.peer for call in node.calls])
-        node.calls.clear()
+        if B in sent[-1]:
+            node.fail(B, "unavailable")
+        node.calls.clear()  # The other calls stay in flight.
         node.wait()
-    assert sent == [[A], [], [], [], [], [A, B, C], []]
+    assert sent == [[A], [B, C], [B], [B], [B], [], [], [], [], [B], []]
 
 
 @pytest.mark.parametrize("sender", [make_sender(B), make_sender(B, 0, "other")], ids=["member", "other cluster"])
