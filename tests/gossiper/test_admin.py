@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc
 import pytest
+from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig, UserEvent
 from gossiper.admin import (

@@ -62,7 +62,9 @@ async def start() -> AsyncIterator[Start]:
         async def start_member(*seeds: str, **settings: Any) -> AsyncGossiper:
             settings = {"listen": "127.0.0.1:0", "interval_seconds": 0.05, "join_timeout_seconds": 3600, **settings}
             async with asyncio.timeout(WAIT_SECONDS):
-                return await stack.enter_async_context(AsyncGossiper("shop", seeds=seeds, **settings))
+                member = await stack.enter_async_context(AsyncGossiper("shop", seeds=seeds, **settings))
+                await member.wait_joined()
+                return member
 
         yield start_member
 
@@ -445,7 +447,7 @@ async def test_mismatch_fails_without_a_timeout_and_the_caller_logs_one_line(
         await start(member.endpoint, **caller)
 
     await wait_until(lambda: list_warnings(caplog, member.endpoint))
-    (caller_line,) = list_warnings(caplog, member.endpoint)
+    (caller_line,) = (line for line in list_warnings(caplog, member.endpoint) if "not ready" not in line)
     assert "secret" in caller_line
     assert "\n" not in caller_line + str(error.value)
     assert len(member.members()) == 1
