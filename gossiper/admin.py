@@ -23,7 +23,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from gossiper.core.model.application_states import Status, can_transition
+from gossiper.core.model.application_states import GONE_STATUSES, Status, can_transition
 from gossiper.core.model.endpoints import canonical_endpoint
 from gossiper.core.model.events import EndpointView
 from gossiper.core.model.messages import Liveness
@@ -43,9 +43,7 @@ logger = get_logger(__name__)
 
 GOSSIP_ENDED_MESSAGE: Final = "gossip has ended on this node; restart it"
 DRAINED_MESSAGE: Final = "this node was drained and is no longer serving; restart it"
-LEFT_CLUSTER_MESSAGE: Final = (
-    "this node has left the cluster; to bring it back, start it with rejoin or an empty data directory"
-)
+LEFT_CLUSTER_MESSAGE: Final = "this node has left the cluster; to bring it back, restart it"
 #: The maximum wait that a request may specify. The client or a proxy would time out before a longer wait ended.
 WAIT_SECONDS_MAX: Final = 3_600.0
 
@@ -260,7 +258,8 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         return await self._remove(request)
 
     async def _remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:
-        endpoints_by_host_id = {view.host_id: view.endpoint for view in self._node.members()}
+        views = [view for view in self._node.members() if view.status not in GONE_STATUSES]
+        endpoints_by_host_id = {view.host_id: view.endpoint for view in views}
         host_id = self._node.remove(request.host_id)
         return admin_pb2.RemoveResponse(endpoint=endpoints_by_host_id.get(host_id, ""), host_id=host_id)
 

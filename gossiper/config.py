@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from gossiper.coordination.roles import check_published_role
 from gossiper.core.model.application_states import is_valid_key
-from gossiper.core.model.endpoints import Networks, canonical_endpoint, expand_port_range, parse_endpoint
+from gossiper.core.model.endpoints import Networks, expand_port_range, parse_endpoint
 from gossiper.core.model.messages import States
 from gossiper.core.state.local import check_values
 from gossiper.errors import ConfigError, ConfigTypeError, PublishError
@@ -68,7 +67,7 @@ class GossipConfig(SecuritySettings):
             ``::``. Port 0 stands for the listening port. Default: the ``listen`` address.
         data_dir: The directory that stores the node's identity. Without one, each start creates a new node, which
             replaces the previous node at the same address. Default: none.
-        host_id: The UUID of the node. Default: the one in ``data_dir``, which is generated on the first start.
+        host_id: The UUID that labels the node. Default: the one in ``data_dir``, generated on the first start.
         datacenter: The name of the node's data center. Default: "datacenter1".
         rack: The name of the node's rack or availability zone. Default: "rack1".
         metadata: The values to publish at startup, such as ``{"role": "web"}``. Default: none.
@@ -81,11 +80,6 @@ class GossipConfig(SecuritySettings):
             Default: 30 gossip intervals, but at least 10 seconds.
         initial_status: The status after startup: "NORMAL", or "BOOT" until the application calls
             ``set_status("NORMAL")``. Default: "NORMAL".
-        replace: The host id or endpoint of a dead node that this node replaces. Default: none.
-        replace_needs_majority: Allow the replacement only while a majority of members is alive. Enable this if the
-            application stores data in quorums, because the minority side of a partition could otherwise replace nodes
-            that are alive on the other side. Default: False.
-        rejoin: Join even though this node has left the cluster, or was removed or replaced. Default: False.
         interval_seconds: The time between heartbeats. Digests are exchanged in every interval while views differ, and
             otherwise in every fifth. Default: 1.
         quiet_keys: The keys of application states that change frequently and should therefore spread only in rounds.
@@ -152,9 +146,6 @@ class GossipConfig(SecuritySettings):
     seeds: tuple[str, ...] = ()
     join_timeout_seconds: float | None = None
     initial_status: str = "NORMAL"
-    replace: str | None = None
-    replace_needs_majority: bool = False
-    rejoin: bool = False
 
     # Gossip
     interval_seconds: float = 1.0
@@ -196,8 +187,6 @@ class GossipConfig(SecuritySettings):
             object.__setattr__(self, "secret", tuple(self.secret))
         if errors := [*self._validate_addresses(), *self._validate_values(), *self._validate_metadata()]:
             raise ConfigError(errors)
-        if self.replace is not None:
-            object.__setattr__(self, "replace", _canonicalize_node_name(self.replace))
 
     def _validate_addresses(self) -> list[str]:
         errors, hosts = [], {}
@@ -348,12 +337,3 @@ def _is_uuid(text: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def _canonicalize_node_name(text: str) -> str:
-    """Return the canonical form of a host id or endpoint. Any other string is returned unchanged."""
-    with suppress(ValueError):
-        return str(uuid.UUID(text))
-    with suppress(ValueError):
-        return canonical_endpoint(text)
-    return text

@@ -121,7 +121,6 @@ A configuration file can contain any setting of gossiper.GossipConfig:
     help="Publish an application state. May be repeated.",
 )
 @click.option("--interval", "interval_seconds", type=float, metavar="SECONDS", help="Gossip interval.  [default: 1]")
-@click.option("--rejoin", is_flag=True, default=None, help="Join even though this node has left the cluster.")
 @click.option(
     "--secret-file",
     type=Path,

@@ -99,7 +99,7 @@ async def _print_events(member: AsyncGossiper, page_url: str | None, output: Eve
     await output.write_event({**start_fields, **identity, "web": page_url})
     async for event in events:
         await output.write_event(event_to_dict(event))
-    if member.failure is None:  # after a failure, the last event has already reported the stop
+    if member.failure is None:
         await output.write_event({"event": "stopped", "endpoint": member.endpoint})
 
 

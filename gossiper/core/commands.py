@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from gossiper.core.detection.base import FailureDetection
 from gossiper.core.dissemination.rumours import RumourQueue
 from gossiper.core.dissemination.user_events import UserEvents
-from gossiper.core.lifecycle.removal import build_assassination, build_removal
+from gossiper.core.lifecycle.removal import build_assassination, build_removals
 from gossiper.core.model.application_states import (
-    JOINED_STATUSES,
     ApplicationState,
     Status,
     format_health,
@@ -75,35 +73,28 @@ class Commands:
                 self._local.publish_managed({ApplicationState.HEALTH: format_health(serving=serving, reason=reason)})
                 return []
             case LeaveRequested():
-                return self._leave()
+                return self.announce_end(format_left_status(self._state.now.wall))
             case RemoveRequested(host_id):
-                return self._remove(build_removal(self._state, host_id))
+                return list(map(self._remove, build_removals(self._state, host_id)))
             case AssassinateRequested(endpoint, force):
-                return self._remove(build_assassination(self._state, endpoint, force=force))
+                return [self._remove(build_assassination(self._state, endpoint, force=force))]
             case Broadcast(user_event):
                 return self._user_events.broadcast(user_event)
 
     def _change_status(self, status: str) -> list[Effect]:
         if status in {Status.LEFT, Status.SHUTDOWN}:
             raise LifecycleError(f"cannot set status {status} directly; leave the cluster or stop the node instead")
-        return [*self._local.change_status(status, {})]
+        return [*self._local.change_status(status)]
 
-    def _leave(self) -> list[Effect]:
-        deletions: dict[str, str | None] = {}
-        # Leaving before NORMAL withdraws REPLACES, so the dead node is not forgotten.
-        if self._local.status not in JOINED_STATUSES and ApplicationState.REPLACES in self._local.values():
-            deletions[ApplicationState.REPLACES] = None
-        return self.announce_end(format_left_status(self._state.now.wall), deletions)
-
-    def _remove(self, removal_state: EndpointState) -> list[Effect]:
+    def _remove(self, removal_state: EndpointState) -> Effect:
         """Apply a removal and return a message for the removed node. All other nodes receive it as a rumour."""
         self._state.apply([removal_state], self._state.endpoint)
-        return [Send(removal_state.endpoint, Removal(self._state.sender, removal_state))]
+        return Send(removal_state.endpoint, Removal(self._state.sender, removal_state))
 
-    def announce_end(self, status: str, values: Mapping[str, str | None]) -> list[Effect]:
-        """Publish a final ``status`` together with ``values``, and return the messages that push it to peers."""
+    def announce_end(self, status: str) -> list[Effect]:
+        """Publish a final ``status``, and return the messages that push it to peers."""
         state = self._state
-        effects: list[Effect] = [*self._local.change_status(status, values)]
+        effects: list[Effect] = [*self._local.change_status(status)]
         farewell = Farewell(state.sender, state.table.local.build_state())
         # The monitors come first, because they would otherwise investigate this node's silence.
         monitors = self._detection.get_ballot(state.table.local).monitors

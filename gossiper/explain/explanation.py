@@ -55,7 +55,7 @@ class HistoryEntry:
     age_seconds: float
     kind: str
     """The kind of entry. A change is "alive", "suspected", "trusted", "dead", "restarted", "left", "removed",
-    "replaced", "moved" or "forgotten". A probe result is "answered", "unanswered", "asked" (an indirect probe was
+    "replaced" or "forgotten". A probe result is "answered", "unanswered", "asked" (an indirect probe was
     requested from ``peers``) or "relayed" (``peers`` received a reply)."""
     reason: str = ""
     peers: tuple[str, ...] = ()

@@ -42,7 +42,7 @@ _LIVENESS_LABELS: Final = {
     Liveness.DOWN: "DOWN",
     Liveness.UNKNOWN: "not confirmed",
 }
-_REJOIN_ADVICE: Final = "To bring it back, start it with --rejoin or with an empty data directory."
+_REJOIN_ADVICE: Final = "To bring it back, start it again."
 _SETTINGS_ADVICE: Final = "If it is already running, check its address, seeds and cluster name."
 _RESTART_ADVICE: Final = "Restart this node."
 _UNREACHABLE_ADVICE: Final = "Check its `advertise` setting, published ports, firewalls and packet loss."
@@ -268,13 +268,7 @@ def _diagnose(explanation: Explanation) -> tuple[str, str]:
 
 
 def _describe_departure(explanation: Explanation) -> str:
-    last_change = next(
-        (change for change in reversed(explanation.changes) if change.kind in {"forgotten", "replaced", "moved"}), None
-    )
-    if last_change is not None and last_change.kind == "moved":
-        return f"the node has moved to {last_change.peers[0]}"
-    if last_change is not None and last_change.kind == "replaced":
-        return f"{last_change.peers[0]} has replaced it"
+    last_change = next((change for change in reversed(explanation.changes) if change.kind == "forgotten"), None)
     return (
         "it was silent for too long"
         if last_change is not None and last_change.reason == "silent"

@@ -14,7 +14,7 @@ from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
 from gossiper.coordination.events import Event, LeaderChanged
 from gossiper.core.model.application_states import GONE_STATUSES
-from gossiper.core.model.events import EndpointForgotten, EndpointReplaced, EndpointView, EventsMissed, LocalStopped
+from gossiper.core.model.events import EndpointForgotten, EndpointView, EventsMissed
 from gossiper.core.model.messages import UserEvent
 from gossiper.errors import LifecycleError
 from gossiper.limits import EVENT_QUEUE_MAX
@@ -240,12 +240,9 @@ class Watch:
     def _apply_event(self, event: Event) -> None:
         if isinstance(event, EventsMissed):
             self._resync()
-        elif isinstance(event, EndpointReplaced) and event.old.endpoint != event.endpoint:
-            self._queue_changes(event.old.endpoint, None)
-            self._queue_changes(event.endpoint, event.new)
         elif isinstance(event, EndpointForgotten):
             self._queue_changes(event.endpoint, None)
-        elif not isinstance(event, LeaderChanged | LocalStopped | UserEvent):
+        elif not isinstance(event, LeaderChanged | UserEvent):
             self._queue_changes(event.endpoint, event.new)
 
     def _resync(self) -> None:

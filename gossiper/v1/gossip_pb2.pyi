@@ -251,7 +251,7 @@ class GossipDigestAck(_message.Message):
     def heartbeats(self) -> Global___HeartbeatColumn: ...
     @_builtins.property
     def dropped(self) -> _containers.RepeatedCompositeFieldContainer[Global___GossipDigest]:
-        """The generations in the SYN's digests that the responder has dropped for good, for example after a replacement."""
+        """The generations in the SYN's digests that the responder has dropped for good, because their removal has expired."""
 
     def __init__(
         self,

@@ -170,8 +170,8 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
 
     A node of a sharded cluster first hands off its partitions. Ctrl-C does not stop that, and running the command again
     shows its progress. The node then stops serving clients. The exit status is 4 if some live nodes have not confirmed
-    the departure; they will learn of it through gossip. A node that has left can only be restarted with --rejoin or
-    with an empty data directory.
+    the departure; they will learn of it through gossip. A store node that has left can only be restarted with --rejoin
+    or with an empty data directory.
     """  # noqa: DOC501 - This docstring is the --help text.
     if cancel and force:
         raise click.UsageError("--cancel and --force are mutually exclusive", click.get_current_context())
@@ -312,8 +312,7 @@ def removenode(options: Options, host_id: str, *, force: bool) -> None:
     In a sharded cluster, the other nodes then take over its partitions; follow that with 'nodetool status'. The node's
     store is never accepted again.
 
-    In other clusters, no data is streamed. The node can be restarted with --rejoin or with an empty data directory. If
-    it was merely partitioned and is still running, it rejoins automatically.
+    In other clusters, no data is streamed. The node is a member again if it restarts, or if it was merely partitioned.
     """
     with connect(options) as node:
         response = node.execute("Remove", _EXCHANGE_SECONDS, host_id=host_id, force=force)

@@ -109,8 +109,7 @@ class Investigator:
         """Advance all investigations, and return the votes, probes and requests that are due."""
         votes = self._vote()
         for member in list(self._investigations):
-            if member in self._investigations:  # A conviction can drop another member that has the same host id.
-                self._decide(member, self._investigations[member])
+            self._decide(member, self._investigations[member])
         self._probe_neighbors()
         return [*votes, *self._send_probes(), *self.relays.send(self._describe), *self._search_bridge()]
 

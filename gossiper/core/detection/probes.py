@@ -3,8 +3,6 @@
 An endpoint that appears to be running, but is not alive, is probed once per round. That goes on while it is UNKNOWN or
 RECOVERING. One that is DOWN is probed again only after its next heartbeat or call, so that one late heartbeat from a
 dead endpoint does not make this node probe it forever.
-
-A member that has displaced another one with its host id is probed too, until it is seen running or is down.
 """
 
 from __future__ import annotations
@@ -69,17 +67,12 @@ class Probes:
         # Leave half of the limit to investigations, because invented endpoints can use up this part.
         return self.capacity > PROBES_IN_FLIGHT_MAX // 2
 
-    def start_round(self) -> list[Effect]:
-        """Queue the probes that have not led to a decision, and return those that settle who owns a host id."""
+    def start_round(self) -> None:
+        """Queue the probes that have not led to a decision."""
         probed_members, self._probed_this_round = self._probed_this_round, {}
         for member, was_requested in probed_members.items():
             if was_requested or member.state in _UNDECIDED_STATES:
                 self.request(member)
-        effects: list[Effect] = []
-        for owner in self._state.hosts.review_displaced():
-            if self._has_spare_capacity and not self.is_in_flight(owner):
-                effects.append(self.send(owner))  # noqa: PERF401 - each probe changes the condition
-        return effects
 
     def send_waiting(self) -> list[Effect]:
         """Return the probes for admissions that may be sent now."""

@@ -89,7 +89,6 @@ URGENT_KEYS: Final = frozenset(
     {
         ApplicationState.STATUS,
         ApplicationState.REMOVED_BY,
-        ApplicationState.REPLACES,
         ApplicationState.HEALTH,
         *COORDINATION_KEYS,
     }

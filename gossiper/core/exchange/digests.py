@@ -30,7 +30,6 @@ rest is *deferred*: it still differs in the next exchange, so neither node has t
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from itertools import chain
 from random import Random
 from typing import Final
 
@@ -49,7 +48,7 @@ from gossiper.core.model.messages import (
     take_states,
 )
 from gossiper.core.state.cluster import ClusterState
-from gossiper.core.state.quarantine import build_rejection_state, build_saved_state
+from gossiper.core.state.quarantine import build_rejection_state
 from gossiper.limits import BUCKETS_MAX
 
 #: The size of a digest in bucket checksums. Finding one difference is cheapest with sqrt(this * members) buckets.
@@ -148,7 +147,7 @@ class DigestExchange:
         return [SendReply(ack), *_count_deferred_states(deferred_count), *warnings, *notices], differences.has_updates
 
     def _reply_to_newcomer(self, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
-        """Reply to a node that is starting. It has no state to offer, and needs every record of its earlier runs."""
+        """Reply to a node that is starting. It has no state to offer, and needs its address's last generation."""
         state, endpoint = self._state, syn.sender.endpoint
         # It treats every endpoint in the reply as confirmed, so omit those that may be fabricated.
         to_send = [
@@ -156,13 +155,12 @@ class DigestExchange:
             for member, version in self._compare(syn).to_send
             if member.is_confirmed or member.is_gone or member.endpoint == endpoint
         ]
-        listed_endpoints = {digest.endpoint for digest in syn.digests}
-        saved_peers = [peer for peer in state.saved_peers.all() if peer.endpoint not in listed_endpoints]
-        saved_states = (build_saved_state(peer, self._table.local.interval_ms) for peer in saved_peers)
-        states = take_states(chain(self._select_states(to_send), saved_states))
-        deferred_count = len(to_send) + len(saved_peers) - len(states)
-        generation = state.quarantine.last_rejected_generation(endpoint, state.now.monotonic)
-        if generation is not None:
+        states = self._select_states(to_send)
+        deferred_count = len(to_send) - len(states)
+        generation = state.quarantine.last_rejected_generation(endpoint, state.now.monotonic) or 0
+        if (saved_peer := state.saved_peers.get(endpoint)) is not None:
+            generation = max(generation, saved_peer.generation)
+        if generation:
             states += self._build_rejection(endpoint, generation, states)
         return [
             SendReply(replace(ack, states=states, deferred=deferred_count)),

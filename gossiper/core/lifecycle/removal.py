@@ -11,7 +11,6 @@ import zlib
 from typing import Final, NamedTuple
 
 from gossiper.core.model.application_states import (
-    JOINED_STATUSES,
     ApplicationState,
     format_left_status,
     format_removed_status,
@@ -20,6 +19,7 @@ from gossiper.core.model.member import Member
 from gossiper.core.model.messages import EndpointState, Liveness, VersionedValue
 from gossiper.core.model.versions import COUNTER_BITS, REMOVAL_STEP
 from gossiper.core.state.cluster import ClusterState
+from gossiper.core.state.hosts import find_by_host_id
 from gossiper.core.state.liveness import RUNNING_INTERVALS
 from gossiper.errors import LifecycleError
 from gossiper.limits import INTERVAL_MS_MIN
@@ -42,31 +42,38 @@ class _Target(NamedTuple):
     """The ``host:port`` of the member."""
     generation: int
     """The member's last known generation. If none is known, it is just below the current time."""
-    replaces: str
-    """The member's REPLACES value, or an empty string. The nodes that it lists must stay replaced."""
 
 
 def _describe_target(state: ClusterState, member: Member) -> _Target:
     """Return what a removal records about a member, which may have been dead since before a full cluster restart."""
     saved_peer = state.saved_peers.get(member.endpoint)
     if saved_peer is not None:
-        return _Target(saved_peer.host_id, member.endpoint, saved_peer.generation, "")
+        return _Target(saved_peer.host_id, member.endpoint, saved_peer.generation)
     if not member.generation:
         # Its generations are unknown, but the current time is higher than that of any earlier start.
-        return _Target("", member.endpoint, int(state.now.wall) - REMOVAL_STEP, "")
-    replaces = member.get(ApplicationState.REPLACES) if member.status in JOINED_STATUSES else None
-    return _Target(member.host_id or "", member.endpoint, member.generation, replaces or "")
+        return _Target("", member.endpoint, int(state.now.wall) - REMOVAL_STEP)
+    return _Target(member.host_id or "", member.endpoint, member.generation)
 
 
-def build_removal(state: ClusterState, host_id: str) -> EndpointState:
-    """Return a new generation that marks the node with ``host_id`` as removed.
+def build_removals(state: ClusterState, host_id: str) -> list[EndpointState]:
+    """Return the new generations that mark the node with ``host_id`` as removed, at each address that it has had.
 
     Raises:
         LifecycleError: If the node is unknown, is the local node, may be alive, or has already left or been removed.
     """
-    member = state.hosts.find(host_id)
-    if member is None:
+    members = find_by_host_id(state.table, host_id)
+    if not members:
         raise LifecycleError(f"no node has host id {host_id}; run 'nodetool status' to list the host ids")
+    remaining = [member for member in members if not member.is_gone]
+    if len(remaining) > 1 and remaining[0].is_alive:
+        raise LifecycleError(
+            f"cannot remove {host_id}: {len(remaining)} members have this host id, and {remaining[0].endpoint} is "
+            "alive; use 'nodetool assassinate' with the address of a dead one"
+        )
+    return [_build_removal(state, member, host_id) for member in remaining or members]
+
+
+def _build_removal(state: ClusterState, member: Member, host_id: str) -> EndpointState:
     _check_removable(state, member)
     _check_startup_grace(state, member)
     if member.liveness is not Liveness.DOWN:
@@ -138,8 +145,6 @@ def _build_next_generation(state: ClusterState, target: _Target, status: str) ->
     values = {ApplicationState.STATUS: status}
     if target.host_id:
         values[ApplicationState.HOST_ID] = target.host_id
-    if target.replaces:
-        values[ApplicationState.REPLACES] = target.replaces
     values[ApplicationState.REMOVED_BY] = state.table.local.host_id or ""
     content = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
     # Of two removals, the higher version wins completely, because ``gc_version`` discards all older values.

@@ -15,7 +15,6 @@ from typing import Final
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.exchange.peer_checks import check_peer, find_reply_failure
 from gossiper.core.lifecycle.clocks import PeerClocks
-from gossiper.core.lifecycle.identity import IdentityCheck, Inheritance, JoinRequest
 from gossiper.core.lifecycle.phases import ALONE_INTERVALS, Lifecycle, Phase, Progress
 from gossiper.core.lifecycle.targets import RETRY_INTERVALS, Targets
 from gossiper.core.model.effects import (
@@ -31,21 +30,17 @@ from gossiper.core.model.effects import (
     Warn,
 )
 from gossiper.core.model.endpoints import format_port_ranges
-from gossiper.core.model.member import LivenessState, Member
 from gossiper.core.model.messages import (
     ALL_BUCKETS,
     STARTUP_GENERATION,
-    EndpointState,
     GossipDigestAck,
     GossipDigestSyn,
     Request,
 )
 from gossiper.core.model.versions import to_wait_seconds
 from gossiper.core.state.cluster import ClusterState
-from gossiper.core.state.liveness import RUNNING_INTERVALS
 from gossiper.core.state.quarantine import PLACEHOLDER_HEARTBEAT
 from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED, JoinError, PeerProtocolError
-from gossiper.limits import ENDPOINTS_MAX
 
 #: The number of intervals to wait for a node to start at an address that refuses connections.
 ABSENT_PEER_WAIT_INTERVALS: Final = 10
@@ -60,7 +55,7 @@ class Search:
     """Calls the targets of a starting node, and decides. The engine calls :meth:`step` after every event.
 
     Attributes:
-        outcome: What the node inherits if it may start its generation, or None until it may.
+        outcome: The highest known generation of this address (or 0) once the node may start its own, or None.
         progress_count: The number of replies and failures that have brought the decision closer.
         targets: The addresses that are called.
         clocks: The clocks of the nodes that have replied.
@@ -72,27 +67,27 @@ class Search:
         state: ClusterState,
         lifecycle: Lifecycle,
         digests: DigestExchange,
-        request: JoinRequest,
+        timeout_seconds: float,
         targets: Targets,
     ) -> None:
-        self.outcome: Inheritance | None = None
+        self.outcome: int | None = None
         self.progress_count = 0
         self._rejection = ""
         self.targets = targets
         self.clocks = PeerClocks()
         self.members_that_replied: dict[str, None] = {}
-        self._state, self._lifecycle, self._digests, self._request = state, lifecycle, digests, request
+        self._state, self._lifecycle, self._digests = state, lifecycle, digests
+        self._timeout_seconds = timeout_seconds
         self._interval_seconds = state.table.local.interval_seconds
         self._seed_errors: tuple[str, ...] = ()
         self._started_at = math.inf
         """The time at which the seeds became known."""
-        self._checking_since = self._reported_at = math.inf
         self._source: str | None = None
         """The peer that is sending more states than fit in one ACK. No other peer is asked in the meantime."""
         self._progressed_at = -math.inf
         """The time of the last incomplete ACK that brought something new."""
-        self._saved_members: dict[str, Member] = {}
-        self._was_called = False
+        self._recorded_generation = 0
+        """The highest generation of this address that a peer has reported."""
         self._last_syn_ms = 0
         self._looped_syns_ms: set[int] = set()
         """The timestamps of this node's own SYNs that were routed back to it."""
@@ -131,10 +126,8 @@ class Search:
         syn = self._digests.build_syn(ALL_BUCKETS)
         # Each SYN has a unique timestamp, so that this node can recognize one that loops back to it.
         self._last_syn_ms = max(syn.as_of_ms, self._last_syn_ms + 1)
-        digests = {member.endpoint: member.build_digest() for member in self._saved_members.values()}
-        digests |= {digest.endpoint: digest for digest in syn.digests}
         receiver = "" if peer in self.targets.seeds else self.targets.former_peers.get(peer, "")  # Any seed will do.
-        return Send(peer, replace(syn, as_of_ms=self._last_syn_ms, digests=tuple(digests.values()), receiver=receiver))
+        return Send(peer, replace(syn, as_of_ms=self._last_syn_ms, receiver=receiver))
 
     # -- messages ----------------------------------------------------------------------------------------------------
 
@@ -164,7 +157,6 @@ class Search:
             raise PeerProtocolError("not_running", f"this node is starting; {error.detail}") from None
         sender, is_own_address = request.sender, request.sender.endpoint == self._state.endpoint
         is_starting = sender.generation == STARTUP_GENERATION
-        self._was_called |= not (is_starting or is_own_address)
         # A node that is about to become a member must not pass for one that is starting. Its peers will retry.
         if self.outcome is not None or not is_starting or not isinstance(request, GossipDigestSyn):
             raise PeerProtocolError("not_running", "this node is starting")
@@ -199,10 +191,11 @@ class Search:
         self.members_that_replied[ack.sender.endpoint] = None
         gossiped_states = [item for item in ack.states if item.heartbeat != PLACEHOLDER_HEARTBEAT]
         new_count = state.apply(gossiped_states, ack.sender.endpoint)
-        new_count += sum(self._add_saved_member(item) for item in ack.states if item.heartbeat == PLACEHOLDER_HEARTBEAT)
+        for item in ack.states:
+            if item.endpoint == state.endpoint and item.generation <= state.table.generation_max:
+                self._recorded_generation = max(self._recorded_generation, item.generation)
         if not ack.deferred:
             self._lifecycle.apply(Progress.VIEW_COMPLETE)
-            self._checking_since, self._reported_at = min(self._checking_since, now), now
         elif new_count:  # Ask again only after progress, because rejected states would be sent again without end.
             self._progressed_at = now
             self.progress_count += 1
@@ -210,23 +203,6 @@ class Search:
                 self._source = peer
                 return [self._call(peer)]
         return []
-
-    def _add_saved_member(self, state: EndpointState) -> bool:
-        """Keep a record that the peer has only on disk or in its quarantine. It is never gossiped."""
-        known = self._saved_members.get(state.endpoint)
-        is_newer = len(self._saved_members) < ENDPOINTS_MAX if known is None else state.generation > known.generation
-        if not is_newer or state.generation > self._state.table.generation_max:
-            return False
-        member = Member(
-            state.endpoint,
-            state.generation,
-            state.interval_ms,
-            self._state.now.monotonic,
-            values=dict(state.values),
-            state=LivenessState.DOWN,
-        )
-        self._saved_members[state.endpoint] = member
-        return True
 
     def _handle_failure(self, failure: SendFailed) -> list[Effect]:
         """Record that a SYN has failed."""
@@ -244,8 +220,8 @@ class Search:
 
     # -- the decision ------------------------------------------------------------------------------------------------
 
-    def _decide(self) -> Inheritance | None:
-        """Return what this node inherits, or None if it must keep calling.
+    def _decide(self) -> int | None:
+        """Return the highest known generation of this address, or None if this node must keep calling.
 
         Raises:
             JoinError: If this node may not join, or has reached no member in time.
@@ -259,39 +235,14 @@ class Search:
                 return None
             raise clock_error
         if self._lifecycle.phase is Phase.CHECKING:
-            return self._check_identity()
+            return self._recorded_generation
         if self._is_receiving() or not self._may_found():
             return None
-        check = self._create_check()
-        check.check_departure()
-        return check.build_inheritance()
-
-    def _create_check(self) -> IdentityCheck:
-        saved_members = self._saved_members.values()
-        return IdentityCheck(
-            self._state, self._request, saved_members, reported_at=self._reported_at, was_called=self._was_called
-        )
-
-    def _check_identity(self) -> Inheritance | None:
-        state, timeout_seconds = self._state, self._request.timeout_seconds
-        record = state.table.get(state.endpoint)
-        if record is not None and record.host_id is None and not record.is_gone:
-            if self._waited_seconds < timeout_seconds:
-                return None
-            raise JoinError(f"cannot join: the cluster knows {state.endpoint}, but no peer reported its host id")
-        inheritance = self._create_check().run()
-        # The last report of a member stays in force if the peers stop or forget it, so this wait needs a deadline too.
-        seconds_max = timeout_seconds + 2 * RUNNING_INTERVALS * self._interval_seconds
-        if inheritance is None and state.now.monotonic - self._checking_since >= seconds_max:
-            raise JoinError(
-                "cannot tell whether the node that this one would take over from is still running, because the members "
-                "have stopped reporting on it; check that they are running, and try again"
-            )
-        return inheritance
+        return self._recorded_generation
 
     def _is_receiving(self) -> bool:
         """Return True if a member has recently sent some of the states, and the rest is worth waiting for."""
-        timeout_seconds = self._request.timeout_seconds
+        timeout_seconds = self._timeout_seconds
         is_receiving = self._state.now.monotonic - self._progressed_at < timeout_seconds
         if is_receiving and self._waited_seconds >= CATCH_UP_TIMEOUT_FACTOR * timeout_seconds:
             raise JoinError(
@@ -308,12 +259,8 @@ class Search:
         """
         targets = self.targets
         if not (targets.current or self._seed_errors):
-            if self._request.replace is not None:
-                raise JoinError(
-                    f"cannot replace {self._request.replace}: there is no seed to contact; configure `seeds`"
-                )
             return True
-        return not self._is_replacement_pending() and self._has_waited_for_others()
+        return self._has_waited_for_others()
 
     @property
     def is_rejected(self) -> bool:
@@ -325,7 +272,7 @@ class Search:
         """Whether the join timeout has passed, and no member is sending its states."""
         since = max(self._started_at, self._progressed_at)
         is_searching = self.outcome is None and self._lifecycle.phase is Phase.SEARCHING
-        return is_searching and self._state.now.monotonic - since >= self._request.timeout_seconds
+        return is_searching and self._state.now.monotonic - since >= self._timeout_seconds
 
     def describe(self) -> str:
         """Return why this node has not joined, for the operator."""
@@ -342,17 +289,12 @@ class Search:
             return False
         return all(peer in targets.outcomes and targets.outcomes[peer].is_permanent for peer in peers)
 
-    def _is_replacement_pending(self) -> bool:
-        """Return True if this node must replace another, and its former peers do not show that it already has."""
-        target, peers = self._request.replace, self.targets.former_peers
-        return target is not None and (not peers or target in peers or target in peers.values())
-
     def _has_waited_for_others(self) -> bool:
         """Return True if this node is entitled to start the cluster, and no other node is expected to do so."""
         targets = self.targets
         # While a source of seeds cannot be read, there may be a cluster that this node does not know about.
         is_seed = targets.is_seed and not self._seed_errors
-        if self._waited_seconds >= self._request.timeout_seconds and (is_seed or targets.former_peers):
+        if self._waited_seconds >= self._timeout_seconds and (is_seed or targets.former_peers):
             return True
         if self._is_rejected_by_all():
             return False
@@ -370,8 +312,8 @@ class Search:
         """Return True if this seed need not wait for ``peer``.
 
         Of seeds that start together, the one with the lowest endpoint starts the cluster. Each listens before it sends,
-        so in any pair at least one discovers the other. An absent former peer may be restarting with a record of this
-        node's removal.
+        so in any pair at least one discovers the other. An absent former peer may be restarting with a higher
+        generation of this address.
         """
         targets = self.targets
         if peer in targets.starting:
@@ -401,11 +343,6 @@ class Search:
             f"reached no member of cluster {cluster_name!r} in {self._waited_seconds:.1f} s; "
             f"tried {'; '.join((*attempts, *self._seed_errors))}"
         )
-        if self._is_replacement_pending():
-            return JoinError(
-                f"cannot replace {self._request.replace}: {problem}. A replacement never starts a new cluster, so try "
-                "again when another seed is running, or add a running member to the seeds"
-            )
         return JoinError(
             f"{problem}. Check that a seed is running, and that its address and the cluster name are correct"
         )
@@ -422,7 +359,7 @@ class Search:
         if not all(map(self.targets.is_on_local_host, peers)):
             # A refusal may come from this node's own host, as it does while a sidecar proxy starts. It therefore
             # shortens the start, but not the search.
-            return max(seconds, self._request.timeout_seconds - self._waited_seconds)
+            return max(seconds, self._timeout_seconds - self._waited_seconds)
         if has_seed_sources:
             return seconds
         # Every worker listens on a port of the range before it scans, so one of any two has found the other.

@@ -24,10 +24,9 @@ Source: Cassandra's ``VersionedValue`` and ``Gossiper`` (DEAD_STATES, SILENT_SHU
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from enum import StrEnum
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Final
 
 from gossiper.limits import HEALTH_REASON_BYTES_MAX, KEY_BYTES_MAX
 
@@ -44,8 +43,6 @@ class ApplicationState(StrEnum):
     INTERNAL_ADDRESS_AND_PORT = "INTERNAL_ADDRESS_AND_PORT"
     NET_VERSION = "NET_VERSION"
     REMOVED_BY = "REMOVED_BY"
-    REPLACES = "REPLACES"
-    REJOINED = "REJOINED"
     HEALTH = "HEALTH"
     LEADERSHIP = "LEADERSHIP"
     JOB_RUNS = "JOB_RUNS"
@@ -61,8 +58,6 @@ MANAGED_KEYS: Final = frozenset(
         ApplicationState.INTERNAL_ADDRESS_AND_PORT,
         ApplicationState.NET_VERSION,
         ApplicationState.REMOVED_BY,
-        ApplicationState.REPLACES,
-        ApplicationState.REJOINED,
         ApplicationState.HEALTH,
         *COORDINATION_KEYS,
     }
@@ -72,18 +67,13 @@ MANAGED_KEYS: Final = frozenset(
 KEY_SYNTAX: Final = f"a lowercase letter followed by letters, digits or ._:/-, and at most {KEY_BYTES_MAX} bytes"
 _USER_KEY_PATTERN: Final = re.compile(r"[a-z][a-zA-Z0-9._:/-]*")
 _LIBRARY_KEY_PATTERN: Final = re.compile(r"[A-Z][A-Z0-9_]*")
-#: A generation or a time in a value. At most 18 digits keep it below 2**62.
+#: A time in a value. At most 18 digits keep it below 2**62.
 _NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,18}")
 
 
 def is_valid_key(key: str) -> bool:
     """Return True if ``key`` has the syntax of an application state key."""
     return (_USER_KEY_PATTERN.fullmatch(key) or _LIBRARY_KEY_PATTERN.fullmatch(key)) is not None
-
-
-def is_valid_number(text: str) -> bool:
-    """Return True if ``text`` can be a generation or a time in a value."""
-    return _NUMBER_PATTERN.fullmatch(text) is not None
 
 
 # -- STATUS ------------------------------------------------------------------------------------------------------------
@@ -125,9 +115,6 @@ GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVED})
 STOPPED_STATUSES: Final = GONE_STATUSES | {Status.SHUTDOWN}
 #: The statuses in which a node stops without a shutdown announcement (Cassandra's SILENT_SHUTDOWN_STATES).
 SILENT_STATUSES: Final = GUEST_STATUSES | GONE_STATUSES
-#: The statuses of a node that is or was a member. A node's REPLACES value only takes effect in these statuses, so a
-#: replacement that fails while it is joining does not make the cluster forget the dead node.
-JOINED_STATUSES: Final = STOPPED_STATUSES | {Status.NORMAL, Status.LEAVING}
 
 #: How long a node that left or was removed is remembered. Any peer whose outage is shorter than this still learns of
 #: the departure. This is Cassandra's ``aVeryLongTime``.
@@ -177,47 +164,6 @@ def parse_expiry_ms(value: str, wall_seconds: float) -> int:
     result, because an expiry that is recomputed each time never arrives (CASSANDRA-5216).
     """
     last_part = value.rpartition(",")[2]
-    if is_valid_number(last_part):
+    if _NUMBER_PATTERN.fullmatch(last_part):
         return min(int(last_part), round((wall_seconds + GONE_EXPIRE_SECONDS_MAX) * 1000))
     return round((wall_seconds + GONE_EXPIRE_SECONDS) * 1000)
-
-
-# -- REPLACES ----------------------------------------------------------------------------------------------------------
-
-#: The maximum size of REPLACES. It holds a chain of 21 replacements, beyond which the oldest entries are dropped.
-REPLACES_BYTES_MAX: Final = 1024
-
-
-class ReplacedNode(NamedTuple):
-    """A record that all generations of ``host_id`` up to ``generation`` have been replaced."""
-
-    host_id: str
-    generation: int
-
-
-def parse_replaces(value: str | None) -> tuple[ReplacedNode, ...]:
-    """Return the nodes listed in a REPLACES value, newest first. Malformed entries are ignored.
-
-    The format is ``host_id,generation;host_id,generation``. If the replaced node had itself replaced another, both are
-    listed, for the benefit of peers that missed the first replacement.
-    """
-    nodes = []
-    for part in (value or "").split(";"):
-        host_id, _, generation = part.partition(",")
-        if host_id and is_valid_number(generation):
-            nodes.append(ReplacedNode(host_id, int(generation)))
-    return tuple(nodes)
-
-
-def format_replaces(nodes: Iterable[ReplacedNode]) -> str | None:
-    """Return the REPLACES value for ``nodes`` (newest first), with one entry per host id, or None if there are none."""
-    generations: dict[str, int] = {}
-    for host_id, generation in nodes:
-        generations[host_id] = max(generation, generations.get(host_id, 0))
-    value = ""
-    for host_id, generation in generations.items():
-        extended_value = f"{value};{host_id},{generation}" if value else f"{host_id},{generation}"
-        if value and len(extended_value.encode()) > REPLACES_BYTES_MAX:
-            break
-        value = extended_value
-    return value or None

@@ -288,13 +288,6 @@ class PersistGeneration:
 
 
 @dataclass(slots=True)
-class Stop:
-    """Stop this node immediately, because another node has its host id or address, or because it has departed."""
-
-    reason: str
-
-
-@dataclass(slots=True)
 class Count:
     """Add ``amount`` to a counter metric. An empty ``label`` means that the metric has no label."""
 
@@ -323,7 +316,6 @@ Effect = (
     | Notify[MembershipEvent]
     | Published
     | PersistGeneration
-    | Stop
     | Count
     | Warn
 )

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from gossiper.core.model.application_states import ApplicationState, ReplacedNode, Status, parse_replaces, parse_status
+from gossiper.core.model.application_states import ApplicationState, Status, parse_status
 from gossiper.core.model.messages import Liveness, States, UserEvent, VersionedValue
 
 Where = tuple[tuple[str, str], ...]
@@ -73,13 +73,8 @@ class EndpointView:
 
     @property
     def host_id(self) -> str | None:
-        """The stable identity of the node, which survives address changes, or None if it is not known."""
+        """The label that the node keeps across restarts, or None if it is not known. It need not be unique."""
         return self.get(ApplicationState.HOST_ID)
-
-    @property
-    def replaces(self) -> tuple[ReplacedNode, ...]:
-        """The host ID and the generation of the node that this one replaced, followed by those that it replaced."""
-        return parse_replaces(self.get(ApplicationState.REPLACES))
 
     @property
     def serving(self) -> bool:
@@ -254,10 +249,7 @@ class EndpointRemoved:
 
 @dataclass(frozen=True, slots=True)
 class EndpointReplaced:
-    """A node was replaced by another and has been dropped from the local view.
-
-    This happens when a host id moves to a new address, when an address gets a new host id, or when a new node replaces
-    a dead one.
+    """An endpoint started a new generation with another host id, as after a restart without a data directory.
 
     Attributes:
         endpoint: The ``host:port`` address of the new node.
@@ -277,25 +269,11 @@ class EndpointForgotten:
     Attributes:
         endpoint: The ``host:port`` address of the endpoint.
         old: The last view of the endpoint.
-        reason: Either "expired" if its departure is three days old, or "silent" if it sent no heartbeat for too long,
-            or is down while another endpoint is alive with its host id.
+        reason: Either "expired" if its departure is three days old, or "silent" if it sent no heartbeat for too long.
     """
 
     endpoint: str
     old: EndpointView
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class LocalStopped:
-    """The local node was forced to stop, for example by a host id conflict. No further events follow.
-
-    Attributes:
-        endpoint: The ``host:port`` address of the local node.
-        reason: A human-readable description of why the node stopped.
-    """
-
-    endpoint: str
     reason: str
 
 
@@ -322,7 +300,6 @@ MembershipEvent = (
     | EndpointRemoved
     | EndpointReplaced
     | EndpointForgotten
-    | LocalStopped
     | EventsMissed
     | UserEvent
 )

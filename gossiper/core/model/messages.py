@@ -254,7 +254,7 @@ class GossipDigestAck:
     health_score: int = 0
     """The responder's local health score, as in :class:`EchoReply`."""
     dropped: tuple[GossipDigest, ...] = ()
-    """The generations in the SYN that the responder has dropped for good, for example after a replacement."""
+    """The generations in the SYN that the responder has dropped for good, because their removal has expired."""
 
 
 @dataclass(frozen=True, slots=True)

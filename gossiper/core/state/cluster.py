@@ -14,7 +14,7 @@ These invariants hold before and after every method:
 7. Impossible input changes nothing and is counted. That covers a generation more than a day ahead of the clock, a
    heartbeat that cannot have been reached yet, and anything published after a generation's final status.
 8. A node that left or was removed is forgotten at the time given in its STATUS, and that generation cannot return.
-   Before that time, it gives way only to its replacement or to another member with its host id (see ``hosts``).
+9. A member is an address and a generation. Only a higher generation at the same address supersedes it.
 
 Sources: Cassandra's ``Gossiper.applyStateLocally`` and ``handleMajorStateChange``.
 """
@@ -49,8 +49,6 @@ from gossiper.core.model.events import (
 from gossiper.core.model.member import LivenessState, Member
 from gossiper.core.model.messages import EndpointState, Liveness, Sender, VersionedValue, is_within_state_limits
 from gossiper.core.model.versions import Now
-from gossiper.core.state.departures import Departure, Departures
-from gossiper.core.state.hosts import HostIds
 from gossiper.core.state.liveness import PeerLiveness, Trigger
 from gossiper.core.state.overlay import Overlay
 from gossiper.core.state.quarantine import FOREVER, PLACEHOLDER_HEARTBEAT, Quarantine, SavedPeer, SavedPeers
@@ -74,7 +72,6 @@ class ClusterState:
         has_verdicts: Whether members are admitted and convicted for the whole cluster.
         forget_seconds: The time after which a member that is down is forgotten.
         networks: The networks outside which endpoints are rejected.
-        departures: The departures that an earlier run has saved.
 
     Attributes:
         seeds: The members that newcomers call first. The engine maintains them.
@@ -94,7 +91,6 @@ class ClusterState:
         has_verdicts: bool = True,
         forget_seconds: float = math.inf,
         networks: Networks | None = None,
-        departures: Iterable[Departure] = (),
     ) -> None:
         self.sender = sender
         self.endpoint, self.cluster_name = sender.endpoint, sender.cluster_name
@@ -103,12 +99,7 @@ class ClusterState:
         self.overlay = Overlay(self.table, neighbor_count)
         self.quarantine = Quarantine()
         self.saved_peers = SavedPeers()
-        self.departures = Departures(departures)
-        self.departures.drop_expired(now.wall_ms)
-        self.hosts = HostIds(
-            self.table, self.saved_peers, self.departures, self.quarantine, drop=self._drop, forget=self._forget_silent
-        )
-        self.peers = PeerLiveness(self.table, self.overlay, self.hosts.resolve)
+        self.peers = PeerLiveness(self.table, self.overlay)
         self.seeds: frozenset[str] = frozenset()
         self.on_heartbeat: Callable[[Member], None] = lambda _member: None
         self.rejected: Counter[str] = Counter()
@@ -178,8 +169,6 @@ class ClusterState:
             if is_within_state_limits(local.values):
                 break
             self.purge_tombstones(tombstone_version)
-        if local.generation:
-            self.hosts.resolve(local)
 
     def purge_tombstones(self, up_to_version: int) -> None:
         """Purge local tombstones up to ``up_to_version``. Peers behind that version will receive the full state."""
@@ -202,7 +191,6 @@ class ClusterState:
         """Record a peer's claim about the local node, and flag it if it must be refuted."""
         local = self.table.local
         self.claims.append(state)
-        self.departures.record_status(state, self.now.wall)
         if state.generation == local.generation:
             # A state without a heartbeat is a notice that the peer rejects this generation.
             self.needs_new_generation |= state.heartbeat == PLACEHOLDER_HEARTBEAT
@@ -332,7 +320,6 @@ class ClusterState:
             self.on_heartbeat(member)
         self._notify_generation(old, member.build_view())
         self._notify_departure(member, old)
-        self.hosts.resolve(member)
 
     def _merge(self, member: Member, state: EndpointState, sender: str) -> bool:
         """Merge a delta for the current generation, and return True if any value changed."""
@@ -355,7 +342,6 @@ class ClusterState:
         if member.is_stopped:
             self.peers.apply(member, Trigger.STOP)
         self._notify_departure(member, old)
-        self.hosts.resolve(member)
         return has_changed
 
     # -- events ------------------------------------------------------------------------------------------------------
@@ -398,10 +384,10 @@ class ClusterState:
 
     # -- adding and forgetting endpoints -----------------------------------------------------------------------------
 
-    def restore_peers(self, peers: Iterable[SavedPeer], local_host_id: str) -> None:
+    def restore_peers(self, peers: Iterable[SavedPeer]) -> None:
         """Add the peers of an earlier run. They are DOWN in generation 0, which never appears in a digest."""
         new_peers = [peer for peer in peers if peer.endpoint != self.endpoint and self.is_allowed(peer.endpoint)]
-        self.saved_peers.add([peer for peer in new_peers if peer.host_id != local_host_id], self.now.wall)
+        self.saved_peers.add(new_peers, self.now.wall)
         for peer in new_peers:
             if peer.endpoint not in self.table:
                 self._add_address(peer.endpoint, peer.host_id)
@@ -418,7 +404,6 @@ class ClusterState:
         self._add(member)
         self.table.set_values(member, {ApplicationState.HOST_ID: VersionedValue(0, host_id)} if host_id else {}, 0, 0)
         self.peers.add(member, is_confirmed=True)
-        self.hosts.resolve(member)
 
     def remove_expired(self) -> None:
         """Forget expired and silent endpoints. The engine calls this once per round."""
@@ -431,14 +416,13 @@ class ClusterState:
         self._young_members = dict.fromkeys(filter(self._is_young, self._young_members))
         self.quarantine.drop_expired(now.monotonic)
         self.saved_peers.drop_expired(now.wall)
-        self.departures.drop_expired(wall_ms)
 
     def forget_dropped(self, member: Member) -> None:
         """Forget a member that is not alive and that a peer has dropped for good, once it has been silent a while."""
         # A departure expires at its own time, which a peer with a wrong clock must not bring forward.
         if member.is_gone:
             return
-        # The wait lets a successor arrive, so that listeners learn of a replacement and not of a disappearance.
+        # A member that is still running gets the time to start a new generation.
         silent_since = max(member.known_since, member.down_at, member.running_at)
         interval_seconds = max(member.interval_seconds, self.table.local.interval_seconds)
         if self.now.monotonic - silent_since > GUEST_SILENCE_INTERVALS * interval_seconds:
@@ -473,7 +457,6 @@ class ClusterState:
             self.quarantine.add(member.endpoint, member.generation, quarantined_until)
         self.saved_peers.drop(member.endpoint)
         self._young_members.pop(member, None)
-        self.hosts.release(member)
         self.peers.remove(member)
         self.table.remove(member)
 

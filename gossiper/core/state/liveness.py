@@ -17,7 +17,7 @@ Sources: Cassandra's ``Gossiper.markAlive`` and ``convict``, and the incarnation
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from enum import Enum, auto
 from types import MappingProxyType
 from typing import Final
@@ -113,7 +113,6 @@ class PeerLiveness:
     Args:
         table: The members.
         overlay: The rings, which follow the changes.
-        on_change: A function that is called after a member has been marked alive or down.
 
     Attributes:
         live: The peers that are alive and not suspected.
@@ -123,13 +122,13 @@ class PeerLiveness:
         probation_waivers: The members that are readmitted without a probation.
     """
 
-    def __init__(self, table: EndpointTable, overlay: Overlay, on_change: Callable[[Member], None]) -> None:
+    def __init__(self, table: EndpointTable, overlay: Overlay) -> None:
         self.live: dict[Member, None] = {}
         self.absent: dict[Member, None] = {}
         self.investigations: dict[Member, Investigation] = {}
         self.slow: dict[Member, None] = {}
         self.probation_waivers: frozenset[Member] = frozenset()
-        self._table, self._overlay, self._on_change = table, overlay, on_change
+        self._table, self._overlay = table, overlay
 
     def add(self, member: Member, *, is_confirmed: bool) -> None:
         """Start tracking a new member, whose values must have been set."""
@@ -165,12 +164,8 @@ class PeerLiveness:
         # Views are expensive, and only a member that is or becomes alive causes an event.
         old = member.build_view() if was_alive or state is LivenessState.UP else None
         self._set_state(member, state)
-        if member.liveness is old_liveness:
-            return
-        if old is not None:
+        if old is not None and member.liveness is not old_liveness:
             self._table.emit(_build_event(old, member.build_view(), trigger, observers))
-        if not (was_alive and member.is_alive):
-            self._on_change(member)
 
     def _act(self, member: Member, action: Action) -> None:
         if action is Action.ADMIT:

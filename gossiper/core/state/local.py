@@ -9,9 +9,9 @@ them, and nothing is published afterward.
 Only this node chooses its generation, but peers may hold state for it that it never published. For example, they may
 know a higher generation or heartbeat because this node's disk was rolled back. They may believe that the node stopped
 or was removed during a partition, or they may have received forged state. The node refutes such claims within seconds
-by persisting and starting a new generation. It stops if another reachable node has the same host id or address.
+by persisting and starting a new generation.
 
-Sources: CASSANDRA-3654, Cassandra's handling of host id collisions, and SWIM's refutation.
+Sources: CASSANDRA-3654 and SWIM's refutation.
 """
 
 from __future__ import annotations
@@ -34,14 +34,11 @@ from gossiper.core.model.effects import (
     Count,
     Effect,
     GenerationNotPersisted,
-    Notify,
     PersistGeneration,
     Publish,
     Published,
-    Stop,
     Warn,
 )
-from gossiper.core.model.events import LocalStopped
 from gossiper.core.model.messages import EndpointState
 from gossiper.core.model.versions import COUNTERS_PER_TICK, GENERATION_STEP, next_tick, tick_of, version_of
 from gossiper.core.state.cluster import ClusterState
@@ -135,9 +132,9 @@ class LocalEndpoint:
         self._state.publish(values, version_of(1, 0))
 
     def handle_generation_persisted(self, generation: int) -> None:
-        """Switch to ``generation`` now that it has been written to disk. That refutes any departure too."""
+        """Switch to ``generation`` now that it has been written to disk."""
         if generation > self.generation and self.can_publish:
-            self.start(generation, {**self.values(), ApplicationState.REJOINED: str(generation)})
+            self.start(generation, self.values())
 
     def handle_persist_failure(self, event: GenerationNotPersisted) -> list[Effect]:
         """Schedule a retry of the failed write. Peers ignore this node until it starts the new generation."""
@@ -180,48 +177,30 @@ class LocalEndpoint:
         return self._probed_generation == self.generation
 
     def handle_claims(self) -> list[Effect]:
-        """Resolve peers' conflicting claims about this node by starting a higher generation or by stopping."""
+        """Resolve peers' conflicting claims about this node by starting a higher generation."""
         state = self._state
-        if not (state.claims or state.needs_new_generation or state.hosts.winner):
+        if not (state.claims or state.needs_new_generation):
             return []
         claims, state.claims = state.claims, []
         needs_new_generation, state.needs_new_generation = state.needs_new_generation, False
         if self.stopped:
             return []
-        if state.hosts.winner is not None:
-            return self.stop(
-                f"{state.hosts.winner} has the same host id as this node and a higher generation, so this node must "
-                "stop. If a data directory was copied, give each node its own data directory"
-            )
-        return self._resolve_claims(claims, needs_new_generation=needs_new_generation)
-
-    def _resolve_claims(self, claims: list[EndpointState], *, needs_new_generation: bool) -> list[Effect]:
         effects: list[Effect] = []
         for claim in claims:
             if claim.generation >= self.generation:
                 effects += self._handle_claim(claim)
-            if self.stopped:
-                return effects
-        if needs_new_generation:  # This happens, for example, after the machine is restored from a snapshot.
-            effects += self.refute("peers reject this node's generation or hold state that it never published")
+        # This happens, for example, after the machine is restored from a snapshot.
+        if needs_new_generation and self._pending_generation <= self.generation:
+            reason = "peers reject this node's generation or hold state that it never published"
+            effects += self._request_new_generation(self.generation, reason)
         return effects
-
-    def refute(self, reason: str) -> list[Effect]:
-        """Request a new generation, unless one is pending already."""
-        if self._pending_generation > self.generation:
-            return []
-        return self._request_new_generation(self.generation, reason)
 
     def _handle_claim(self, claim: EndpointState) -> list[Effect]:
         """Handle a peer's claim about this endpoint in the current generation or a later one."""
         local_host_id = self._state.table.local.host_id or ""
         host_id, removed_by = claim.get(ApplicationState.HOST_ID), claim.get(ApplicationState.REMOVED_BY)
         if host_id not in {None, local_host_id} and not self.was_probed and self._is_rival_running(claim):
-            # Two nodes advertise the same address, and peers do not reach this one there.
-            if claim.generation == self.generation and local_host_id > str(host_id):
-                return self.stop(
-                    f"the node with host id {host_id} uses the same endpoint; give each node its own address"
-                )
+            # Two nodes advertise the same address, and peers do not reach this one there. It must not outbid the other.
             return [Warn("double", f"the node with host id {host_id} advertises the same endpoint as this node")]
         if removed_by is not None:
             reason = (
@@ -247,11 +226,6 @@ class LocalEndpoint:
         return self._request_new_generation(
             seen_generation, reason or f"peers have recorded generation {seen_generation} for this node"
         )
-
-    def stop(self, reason: str) -> list[Effect]:
-        """Return the effects that end this node, because it must not keep running."""
-        self.stopped = True
-        return [Notify(LocalStopped(self._state.endpoint, reason)), Stop(reason)]
 
     # -- publishing --------------------------------------------------------------------------------------------------
 
@@ -284,8 +258,8 @@ class LocalEndpoint:
         self._pending_requests.append(event)
         return self._publish_pending()
 
-    def change_status(self, value: str, extra_values: Mapping[str, str | None]) -> list[Published]:
-        """Publish all pending values, and then a new STATUS together with the managed ``extra_values``.
+    def change_status(self, value: str) -> list[Published]:
+        """Publish all pending values, and then a new STATUS.
 
         Returns:
             One ``Published`` effect for each pending request.
@@ -299,7 +273,7 @@ class LocalEndpoint:
         if self._pending_requests and self.next_version() is None:
             self._advance_heartbeat()
         published_effects = self._publish_pending()
-        self.publish_managed({ApplicationState.STATUS: value, **extra_values})
+        self.publish_managed({ApplicationState.STATUS: value})
         return published_effects
 
     def publish_managed(self, values: Mapping[str, str | None]) -> None:

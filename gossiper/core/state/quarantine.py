@@ -1,12 +1,11 @@
 """Records kept outside the endpoint table: quarantined endpoints and the saved peers of an earlier run.
 
-``Quarantine`` prevents a removed, replaced or forgotten node from being reintroduced by a peer with stale state
+``Quarantine`` prevents a removed or forgotten node from being reintroduced by a peer with stale state
 (CASSANDRA-2371, CASSANDRA-8260). A higher generation is a real restart and is accepted.
 
 ``SavedPeers`` covers a member that stays dead across a full cluster restart. No node has gossip state for it, so it
-could be neither replaced nor removed (CASSANDRA-16213). However, its peers still have its host id and generation on
-disk. These are provided to starting nodes and to the ``remove`` operation. They are never gossiped, and
-never cause an endpoint to be marked alive.
+could not be removed (CASSANDRA-16213). However, its peers still have its host id and generation on disk. These are
+never gossiped, and never cause an endpoint to be marked alive.
 """
 
 from __future__ import annotations
@@ -16,9 +15,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from gossiper.core.model.application_states import GONE_EXPIRE_SECONDS, ApplicationState
-from gossiper.core.model.messages import EndpointState, VersionedValue
-from gossiper.core.model.versions import version_of
+from gossiper.core.model.application_states import GONE_EXPIRE_SECONDS
+from gossiper.core.model.messages import EndpointState
 
 #: The maximum number of endpoints per kind of quarantine, at 100 bytes each. The oldest entries are evicted first.
 QUARANTINE_ENTRIES_MAX: Final = 10_000
@@ -103,29 +101,19 @@ class SavedPeers:
 
     def __init__(self) -> None:
         self._peers: dict[str, SavedPeer] = {}
-        self._endpoints: dict[str, str] = {}
-        """The endpoint of each saved peer, by host id."""
 
     def add(self, peers: Iterable[SavedPeer], wall_seconds: float) -> None:
-        """Add the unexpired peers that have a host id and a generation, keeping the newest one for each host id."""
+        """Add the unexpired peers that have a host id and a generation."""
         for peer in peers:
             if not (peer.host_id and peer.generation):
                 continue
-            if existing_peer := self.find_by_host_id(peer.host_id):
-                if existing_peer.generation >= peer.generation:
-                    continue
-                self.drop(existing_peer.endpoint)
-            self.drop(peer.endpoint)
-            self._endpoints[peer.host_id] = peer.endpoint
             # Clamp the time, because one in the future must come from a wrong clock.
             self._peers[peer.endpoint] = replace(peer, seen_seconds=min(peer.seen_seconds, int(wall_seconds)))
         self.drop_expired(wall_seconds)
 
     def drop(self, endpoint: str) -> None:
         """Remove the saved peer at ``endpoint``, if there is one."""
-        peer = self._peers.pop(endpoint, None)
-        if peer is not None:
-            del self._endpoints[peer.host_id]
+        self._peers.pop(endpoint, None)
 
     def drop_expired(self, wall_seconds: float) -> None:
         """Remove the peers that were last seen more than three days ago."""
@@ -139,10 +127,6 @@ class SavedPeers:
         """Return the saved peer at ``endpoint``, or None."""
         return self._peers.get(endpoint)
 
-    def find_by_host_id(self, host_id: str) -> SavedPeer | None:
-        """Return the saved peer with ``host_id``, or None."""
-        return self._peers.get(self._endpoints.get(host_id, ""))
-
     def all(self) -> list[SavedPeer]:
         """Return all saved peers, sorted by endpoint."""
         return [peer for _, peer in sorted(self._peers.items())]
@@ -151,10 +135,3 @@ class SavedPeers:
 def build_rejection_state(endpoint: str, generation: int, interval_ms: int) -> EndpointState:
     """Build the state that notifies a node that its generations up to ``generation`` are rejected."""
     return EndpointState(endpoint, generation, interval_ms, PLACEHOLDER_HEARTBEAT, 0, 0)
-
-
-def build_saved_state(peer: SavedPeer, interval_ms: int) -> EndpointState:
-    """Build the state of a saved peer, to be sent to a node that is starting."""
-    host_id = VersionedValue(version_of(PLACEHOLDER_HEARTBEAT, 1), peer.host_id)
-    values = ((str(ApplicationState.HOST_ID), host_id),)
-    return EndpointState(peer.endpoint, peer.generation, interval_ms, PLACEHOLDER_HEARTBEAT, 0, 0, values)
