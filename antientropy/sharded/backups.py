@@ -46,6 +46,10 @@ class CommitMarker:
         self.has_new_commits = False
         """Whether rows have changed since the last checkpoint, which resets this."""
 
+    def exists(self) -> bool:
+        """Return True if any store has been used with this data directory."""
+        return self._path is not None and self._path.exists()
+
     def is_store_behind(self, generation: int) -> bool:
         """Return True unless the store, which was last used in ``generation``, is known to have all of its commits."""
         try:

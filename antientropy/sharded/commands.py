@@ -11,14 +11,15 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from antientropy.errors import ClusterError
+from antientropy.errors import ClusterError, StoreError
+from antientropy.gossip import GONE_STATUSES
 from antientropy.sharded.core.quorum import count_majority
 from antientropy.sharded.core.roster import Roster
 from antientropy.sharded.exchange import RosterExchange
 from antientropy.sharded.handoff import Handoff
 from antientropy.sharded.ring import REMOVED_MESSAGE, Ring
 from antientropy.stores.base import RowStore
-from gossiper import AsyncGossiper, DeliveryError, LeaveReport, Status
+from gossiper import AsyncGossiper, DeliveryError, LeaveReport
 from peerkit.logs import get_logger
 
 if TYPE_CHECKING:
@@ -152,6 +153,9 @@ class Commands:
                 self._gossiper.set_health(serving=False, reason="leaving")
                 with suppress(DeliveryError):  # The node has left nevertheless, and the gossiper has logged the error.
                     self.leave_report = await self._gossiper.leave()
+                # The next start needs ``rejoin``, even if it reaches no peer. On a full disk, the peers know it too.
+                with suppress(StoreError):
+                    await self._ring.remove(Roster(removed={self._ring.host_id: self._ring.member.last_generation}))
                 self.has_left = True
 
     # --- other commands ---
@@ -169,7 +173,7 @@ class Commands:
         removal = Roster(removed={host_id: member.last_generation})
         if not self._ring.roster.merge(removal).is_removed(member):
             raise ClusterError(f"cannot remove {host_id}: the list of removed members is full of later generations")
-        if any(view.host_id == host_id and view.status != Status.REMOVED for view in self._gossiper.members()):
+        if any(view.host_id == host_id and view.status not in GONE_STATUSES for view in self._gossiper.members()):
             self._gossiper.remove(host_id)
         await self._ring.remove(removal)
         await self._exchange.exchange_with(self._ring.roster.members)

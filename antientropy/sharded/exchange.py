@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from random import Random
@@ -29,7 +29,8 @@ from antientropy.sharded import codec
 from antientropy.sharded.core.placement import PARTITIONS
 from antientropy.sharded.core.quorum import count_majority
 from antientropy.sharded.core.roster import Member, PartitionState, Roster, find_replaced_members, take_over_placement
-from antientropy.sharded.ring import DIGEST_KEY, Ring
+from antientropy.sharded.identity import Identity
+from antientropy.sharded.ring import DIGEST_KEY, NO_DIGEST, Ring, has_open_roster
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, EndpointView, LifecycleError, NotRunningError, Status
 from peerkit.logs import LogLimiter, get_logger
@@ -64,6 +65,7 @@ class RosterExchange:
 
     Args:
         ring: The roster of this member.
+        identity: The checks of this member's host ID.
         gossiper: The source of peers, removals and digests.
         service: The repair service, whose transport and watermarks are used.
         random: The source of randomness for choosing peers.
@@ -71,9 +73,17 @@ class RosterExchange:
     """
 
     def __init__(
-        self, ring: Ring, gossiper: AsyncGossiper, service: RepairService, random: Random, clock: Callable[[], float]
+        self,
+        ring: Ring,
+        identity: Identity,
+        gossiper: AsyncGossiper,
+        service: RepairService,
+        *,
+        random: Random,
+        clock: Callable[[], float],
     ) -> None:
         self._ring = ring
+        self._identity = identity
         self._gossiper = gossiper
         self._service = service
         (self._keyspace,) = service.keyspaces
@@ -115,8 +125,8 @@ class RosterExchange:
             PeerMessageError: The request is malformed.
         """
         ring = self._ring
-        if not ring.host_id:
-            raise CallError(grpc.StatusCode.UNAVAILABLE, "this node is starting")
+        if not ring.host_id or self._identity.has_moved_away:
+            raise CallError(grpc.StatusCode.UNAVAILABLE, ring.rejection or "this node is starting")
         if (request.keyspace, request.host_id) != (self._keyspace, ring.host_id):
             raise CallError(grpc.StatusCode.NOT_FOUND, f"this node is {ring.host_id} and serves {self._keyspace!r}")
         recreated = codec.decode_partitions(request.recreated)
@@ -146,6 +156,11 @@ class RosterExchange:
         if self._ring.is_removed or self._ring.roster.is_removed(roster.members[host_id]):
             if not self._ring.is_removed and roster.is_removed(self._ring.member):
                 self._rivals[host_id] = roster.members[host_id].endpoint
+            return False
+        # A merge would take the entry back from a successor, which would then count as a backup.
+        if roster.members.get(self._ring.host_id, self._ring.member).endpoint != self._ring.member.endpoint:
+            await self._identity.yield_to_successor()
+        if self._identity.has_moved_away:
             return False
         self._other_factors.pop(host_id, None)
         if not await self._ring.merge(roster):
@@ -210,6 +225,8 @@ class RosterExchange:
         return replies
 
     async def _exchange(self, host_id: str, endpoint: str, template: pb.ExchangeRosterRequest) -> Reply | None:
+        if self._identity.has_moved_away:
+            return None
         ring, sent_entry = self._ring, self._ring.member
         request = pb.ExchangeRosterRequest(
             keyspace=self._keyspace,
@@ -244,10 +261,11 @@ class RosterExchange:
             StoreError: The roster could not be saved.
         """
         ring, gossiper = self._ring, self._gossiper
+        await self._identity.yield_to_successor()
         views = gossiper.members()
         await ring.update_member(lambda roster: replace(roster.members[ring.host_id], generation=gossiper.generation))
         # A node that has lost its whole disk returns under a new host ID. Its old entry would block handoffs for good.
-        if not gossiper.has_run_before:
+        if self._identity.is_new:
             await ring.update_member(lambda roster: take_over_placement(roster, ring.host_id))
         if (now := asyncio.get_running_loop().time()) >= self._checkpoint_due_at:
             intervals = _CHECKPOINT_INTERVALS * len(ring.roster.members)
@@ -255,13 +273,14 @@ class RosterExchange:
             await ring.save_checkpoint()
         if (removals := self._find_removals(views)).removed:
             await ring.remove(removals)
+        self._identity.remove_predecessor_from_gossip()
         peers = [
             (view.host_id, view.endpoint)
             for view in sorted(views, key=lambda view: view.endpoint)
             if view.alive
             and view.host_id
             and view.host_id != ring.host_id
-            and view.get(DIGEST_KEY) not in (None, ring.digest)
+            and view.get(DIGEST_KEY) not in (None, NO_DIGEST, ring.digest)
         ]
         await self._publish()
         await self._exchange_all(
@@ -300,24 +319,20 @@ class RosterExchange:
         else:
             self._lagging_peers.add(host_id)
 
-    def _find_removals(self, views: Iterable[EndpointView]) -> Roster:
+    def _find_removals(self, views: Sequence[EndpointView]) -> Roster:
         """Return the removals of the other members that have left, been removed or been replaced.
 
         Gossip knows nothing about rows. A member that may have the only copy of an acknowledged row therefore stays
         in the roster, until it has returned and handed its partitions off, or until an operator forces its removal.
         """
         ring, removals = self._ring, Roster()
-        # Neither source of replacements covers the other. Gossip does not report a new node that has only taken a
-        # member's address, and the roster does not link such a node to the one that later replaces it.
         gone = [(member.host_id, member.last_generation) for member in find_replaced_members(ring.roster)]
-        for view in views:
-            if view.status in GONE_STATUSES:
-                gone.append((view.host_id or "", view.generation))
-            if view.confirmed:
-                gone += view.replaces
+        for member in ring.roster.members.values():
+            view = self._gossiper.member(member.endpoint)
+            if view is not None and _has_ended(member, view, views):
+                gone.append((member.host_id, max(view.generation, member.last_generation)))
         for host_id, generation in gone:
-            member = ring.roster.members.get(host_id)
-            if member is None or host_id == ring.host_id or member.joined > generation:
+            if host_id == ring.host_id:
                 continue
             roster = ring.roster.merge(removals)
             if host_id in roster.members and not roster.find_endangered_partitions(host_id):
@@ -378,4 +393,16 @@ class RosterExchange:
         founder = min(roster.staying_members, key=lambda member: (bool(member.placement_key), member.host_id)).host_id
         if founder != ring.host_id:
             return f"waiting for {roster.endpoints[founder]} to create it"
-        return "this node replaces another, so it waits for the existing cluster" if gossiper.config.replace else ""
+        return "this node replaces another, so it waits for the existing cluster" if self._identity.target else ""
+
+
+def _has_ended(member: Member, view: EndpointView, views: Iterable[EndpointView]) -> bool:
+    """Return True if ``view`` reports the end of ``member`` itself, and not that of a copy or of a former address."""
+    if view.status not in GONE_STATUSES or view.host_id != member.host_id or view.generation < member.generation:
+        return False
+    # The roster may have missed a move. An operator may have removed the former address, or a copy may have left it.
+    for other in views:
+        is_later_run = other.host_id == member.host_id and other.generation > member.generation
+        if is_later_run and other.status not in GONE_STATUSES and has_open_roster(other):
+            return False
+    return member.is_leaving or has_open_roster(view) or view.get("REMOVED_BY") is not None

@@ -6,6 +6,7 @@ Module               Responsibility
 ``coordinator``      runs client requests against quorums, through one of the ``links`` per replica
 ``replica``          serves those requests from the local store
 ``ring``             keeps the roster in the store, and recognizes ``backups``
+``identity``         keeps out copies and removed nodes, and admits replacements
 ``exchange``         keeps the rosters of all members equal, and creates the cluster
 ``handoff``          fills, drains and catches up partitions
 ``commands``         performs an operator's commands, which ``admin`` receives from ``nodetool``
@@ -55,6 +56,7 @@ from antientropy.sharded.core.roster import Roster
 from antientropy.sharded.core.versions import version_at, version_to_seconds
 from antientropy.sharded.exchange import RosterExchange
 from antientropy.sharded.handoff import Handoff, HandoffStatus
+from antientropy.sharded.identity import Identity
 from antientropy.sharded.replica import LocalReplica
 from antientropy.sharded.reporter import INITIAL_VALUES, Reporter
 from antientropy.sharded.ring import Ring
@@ -97,6 +99,10 @@ class ShardedNode:
         store: The local rows. It must be empty when the node first starts, and it also keeps the list of members.
         replication_factor: The number of copies of each row in a new cluster, 3 by default. An existing cluster rejects
             a node that is configured with another value than its own.
+        replace: The host ID or the endpoint of a dead member whose partitions this new node takes over.
+        replace_without_majority: Replace it even if most members are down. If they are only partitioned away, both
+            sides accept writes that the other never sees.
+        rejoin: Join again after a decommission, or with an empty store after a removal.
         request_timeout_seconds: The time that a read or a write waits for a quorum, after any wait in a queue.
         keyspace: The name of the store in ``nodetool``. It must be the same on all nodes.
         config: The repair settings. The history is kept in the gossiper's data directory unless ``data_dir`` is set.
@@ -139,6 +145,9 @@ class ShardedNode:
         store: RowStore,
         *,
         replication_factor: int | None = None,
+        replace: str | None = None,
+        replace_without_majority: bool = False,
+        rejoin: bool = False,
         request_timeout_seconds: float = 5.0,
         keyspace: str = "default",
         config: RepairConfig | None = None,
@@ -171,7 +180,12 @@ class ShardedNode:
         )
         self.repair_service: Final = service
         self.scheduler: Final = RepairScheduler(service, schedule)
-        exchange = self._exchange = RosterExchange(ring, gossiper, service, service.random, clock)
+        identity = self._identity = Identity(
+            ring, gossiper, service, replace=replace, replace_without_majority=replace_without_majority, rejoin=rejoin
+        )
+        exchange = self._exchange = RosterExchange(
+            ring, identity, gossiper, service, random=service.random, clock=clock
+        )
         handoff = self._handoff = Handoff(
             ring,
             exchange,
@@ -191,7 +205,7 @@ class ShardedNode:
         self._exit_stack = AsyncExitStack()
         self._stop_task: asyncio.Task[None] | None = None
         service.peer_service.cluster_handlers.update(
-            ExchangeRoster=exchange.handle, Read=replica.read, Write=replica.write
+            ExchangeRoster=exchange.handle, FetchRoster=identity.handle, Read=replica.read, Write=replica.write
         )
         reserve_repair_service(gossiper)
         gossiper.add_service(service.register)
@@ -213,7 +227,8 @@ class ShardedNode:
         Raises:
             GossipError: The gossiper could not start.
             ClusterError: The page's address is not available, the cluster has another replication factor, or the
-                store belongs to another node, has rows from outside the cluster, or was removed from it.
+                store belongs to another node, has rows from outside the cluster, or was removed from it. Also if
+                the node is a copy of a running one, or cannot replace the member that ``replace`` names.
             StoreError: The store failed.
         """
         try:
@@ -235,7 +250,8 @@ class ShardedNode:
         await self.gossiper.wait_joined()  # A node that has not found its cluster must not create a roster.
         self.gossiper.metrics.add_source(service.metrics.samples, TEXTS)
         stack.callback(service.metrics.add_source(self._reporter.collect_samples))
-        await self._ring.open()
+        self._reporter.report_start()
+        await self._identity.open_ring()
         stack.push_async_callback(self._exchange.share_last_checkpoint)
         stack.push_async_callback(self._replica.close)
         await self._reporter.report(None)

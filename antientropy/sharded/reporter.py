@@ -13,7 +13,7 @@ from antientropy.gossip import publish_changes
 from antientropy.repair.service import RepairService
 from antientropy.sharded.handoff import Handoff, HandoffStatus
 from antientropy.sharded.replica import LocalReplica
-from antientropy.sharded.ring import DIGEST_KEY, JOINING_KEY, Ring
+from antientropy.sharded.ring import DIGEST_KEY, JOINING_KEY, NO_DIGEST, Ring
 from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, GossipError
 from peerkit.logs import LogLimiter, get_logger
@@ -24,7 +24,7 @@ logger = get_logger(__name__)
 #: The values that a node publishes from its first message on, so that peers can tell it from a member without a store.
 #: Each is as long as every later value of its key. Otherwise the application's metadata could leave no room for them.
 INITIAL_VALUES: Final = {
-    DIGEST_KEY: "starting".ljust(16, "."),
+    DIGEST_KEY: NO_DIGEST,
     JOINING_KEY: "0",
     "LOAD": "unknown".ljust(15, "."),
 }
@@ -59,6 +59,10 @@ class Reporter:
         self._blocked_since: float | None = None
         self._load_due_at = 0.0
         self._health_reason = ""
+
+    def report_start(self) -> None:
+        """Keep requests away from a node that has not opened its roster yet."""
+        self._set_health("this node is starting")
 
     async def report(self, failure: str | None) -> None:
         """Report the current state. ``failure`` is the reason why the node has stopped working, if it has.

@@ -37,7 +37,7 @@ from antientropy.sharded.core.roster import (
 from antientropy.stores.base import RowStore
 from antientropy.stores.enforcement import CLOSED_BUCKETS_KEY
 from antientropy.v1 import repair_pb2 as pb
-from gossiper import AsyncGossiper
+from gossiper import AsyncGossiper, EndpointView
 from peerkit.logs import get_logger
 from peerkit.tasks import shield_quietly
 
@@ -45,6 +45,8 @@ logger = get_logger(__name__)
 
 #: The gossip key under which a member publishes the digest of its roster.
 DIGEST_KEY: Final = "antientropy.roster"
+#: The digest that a node publishes until it has opened its roster.
+NO_DIGEST: Final = "starting".ljust(16, ".")
 #: The gossip key that is "1" while a member that has started or lost rows is filling, and otherwise "0".
 JOINING_KEY: Final = "antientropy.joining"
 #: The metadata entries that hold the roster, and the host ID of the member to which the store belongs.
@@ -59,6 +61,11 @@ DEFAULT_FACTOR: Final = 3
 #: The amount by which a checkpoint raises the sequence number. A backup cannot make up for it by a few restarts.
 _CHECKPOINT_STEP: Final = 1_000
 _IS_WRITABLE: Final = np.array([state in WRITABLE_STATES for state in PartitionState])
+
+
+def has_open_roster(view: EndpointView) -> bool:
+    """Return True if ``view`` is of a sharded node that was allowed to start."""
+    return view.get(DIGEST_KEY, NO_DIGEST) != NO_DIGEST
 
 
 def _find_writable(member: Member) -> Buckets:
@@ -104,39 +111,29 @@ class Ring:
         """The reason why this node cannot join the cluster that it has found, or an empty string."""
         self._marker = CommitMarker(gossiper.config.data_dir, store)
 
-    async def open(self) -> None:
-        """Load the roster, and bring this member's entry up to date. The gossiper must have started.
+    async def load(self) -> tuple[Roster, bool]:
+        """Return the stored roster, and whether this node has run before. The gossiper must have started.
 
         Raises:
-            ClusterError: The store belongs to another member, has rows but no roster, or has been removed, or the
-                cluster has another replication factor than the configured one.
+            ClusterError: The store belongs to another member or has rows but no roster, or the cluster has another
+                replication factor than the configured one.
             StoreError: The store cannot be read or written.
         """
-        config, info = self._gossiper.config, self._gossiper.info()
-        roster = await in_thread(self._executor, self._load, info.host_id)
+        roster = await in_thread(self._executor, self._load, self._gossiper.host_id)
         if not roster.created_at:
             roster = replace(roster, replication_factor=self._configured_factor or DEFAULT_FACTOR)
         elif self._configured_factor not in {None, roster.replication_factor}:
             raise ClusterError(self._describe_rejection(roster))
-        member = roster.members.get(info.host_id)
-        if member is not None and roster.is_removed(member) and any(member.partitions):
-            raise ClusterError(REMOVED_MESSAGE)
-        if member is None or roster.is_removed(member) or (config.rejoin and not any(member.partitions)):
-            view = self._gossiper.member(info.endpoint)
-            # A new node inherits the predecessors of whoever had its address, but must not take their partitions.
-            is_successor = config.replace or self._gossiper.previous_generation
-            predecessors = view.replaces if view is not None and is_successor else ()
-            member = Member(
-                host_id=info.host_id,
-                endpoint=info.endpoint,
-                placement_key=predecessors[-1].host_id if predecessors else "",
-                replication_factor=min(roster.factors),
-                joined=info.generation,
-                generation=info.generation,
-            )
-        elif any(member.partitions) and await in_thread(
-            self._executor, self._marker.is_store_behind, member.generation
-        ):
+        return roster, bool(roster.members) or await in_thread(self._executor, self._marker.exists)
+
+    async def open(self, roster: Roster, member: Member) -> None:
+        """Start to use the loaded ``roster``, with ``member`` as the local entry, which is brought up to date.
+
+        Raises:
+            StoreError: The store cannot be read or written.
+        """
+        info = self._gossiper.info()
+        if any(member.partitions) and await in_thread(self._executor, self._marker.is_store_behind, member.generation):
             logger.warning("the store may be a backup, so it serves no reads until it has been repaired with its peers")
             # Its roster is as old as its rows, so even a repair with all holders that it lists would prove nothing.
             member = member.without_sources(range(PARTITIONS))

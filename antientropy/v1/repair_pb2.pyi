@@ -532,6 +532,78 @@ class ExchangeRosterResponse(_message.Message):
 Global___ExchangeRosterResponse: _TypeAlias = ExchangeRosterResponse  # noqa: Y015
 
 @_typing.final
+class FetchRosterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_NAME_FIELD_NUMBER: _builtins.int
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    cluster_name: _builtins.str
+    keyspace: _builtins.str
+    def __init__(
+        self,
+        *,
+        cluster_name: _builtins.str = ...,
+        keyspace: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name", "keyspace", b"keyspace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FetchRosterRequest: _TypeAlias = FetchRosterRequest  # noqa: Y015
+
+@_typing.final
+class FetchRosterResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LiveHostIdsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    HOST_ID_FIELD_NUMBER: _builtins.int
+    ROSTER_FIELD_NUMBER: _builtins.int
+    LIVE_HOST_IDS_FIELD_NUMBER: _builtins.int
+    host_id: _builtins.str
+    """The host ID of the responder."""
+    @_builtins.property
+    def roster(self) -> Global___Roster: ...
+    @_builtins.property
+    def live_host_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The host ID of the node that the responder considers alive at each endpoint of the roster."""
+
+    def __init__(
+        self,
+        *,
+        host_id: _builtins.str = ...,
+        roster: Global___Roster | None = ...,
+        live_host_ids: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["roster", b"roster"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host_id", b"host_id", "live_host_ids", b"live_host_ids", "roster", b"roster"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FetchRosterResponse: _TypeAlias = FetchRosterResponse  # noqa: Y015
+
+@_typing.final
 class Rows(_message.Message):
     """Rows as columns of equal length."""
 

@@ -104,6 +104,11 @@ class RepairPeerServiceStub(object):
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.ExchangeRosterRequest.SerializeToString,
                 response_deserializer=antientropy_dot_v1_dot_repair__pb2.ExchangeRosterResponse.FromString,
                 _registered_method=True)
+        self.FetchRoster = channel.unary_unary(
+                '/antientropy.v1.RepairPeerService/FetchRoster',
+                request_serializer=antientropy_dot_v1_dot_repair__pb2.FetchRosterRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_repair__pb2.FetchRosterResponse.FromString,
+                _registered_method=True)
         self.Read = channel.unary_unary(
                 '/antientropy.v1.RepairPeerService/Read',
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.ReadRequest.SerializeToString,
@@ -219,6 +224,13 @@ class RepairPeerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FetchRoster(self, request, context):
+        """Returns the roster without changing it. A starting node checks with it whether it may use its host ID and address.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Read(self, request, context):
         """Reads from a member of a sharded cluster, on behalf of its clients.
         """
@@ -305,6 +317,11 @@ def add_RepairPeerServiceServicer_to_server(servicer, server):
                     servicer.ExchangeRoster,
                     request_deserializer=antientropy_dot_v1_dot_repair__pb2.ExchangeRosterRequest.FromString,
                     response_serializer=antientropy_dot_v1_dot_repair__pb2.ExchangeRosterResponse.SerializeToString,
+            ),
+            'FetchRoster': grpc.unary_unary_rpc_method_handler(
+                    servicer.FetchRoster,
+                    request_deserializer=antientropy_dot_v1_dot_repair__pb2.FetchRosterRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_repair__pb2.FetchRosterResponse.SerializeToString,
             ),
             'Read': grpc.unary_unary_rpc_method_handler(
                     servicer.Read,
@@ -695,6 +712,33 @@ class RepairPeerService(object):
             '/antientropy.v1.RepairPeerService/ExchangeRoster',
             antientropy_dot_v1_dot_repair__pb2.ExchangeRosterRequest.SerializeToString,
             antientropy_dot_v1_dot_repair__pb2.ExchangeRosterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FetchRoster(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.RepairPeerService/FetchRoster',
+            antientropy_dot_v1_dot_repair__pb2.FetchRosterRequest.SerializeToString,
+            antientropy_dot_v1_dot_repair__pb2.FetchRosterResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -72,6 +72,8 @@ class RepairPeerServiceStub:
     """Releases the snapshot and the lease of a session. An unknown session is not an error."""
     ExchangeRoster: _grpc.UnaryUnaryMultiCallable[_repair_pb2.ExchangeRosterRequest, _repair_pb2.ExchangeRosterResponse]
     """Merges the rosters of two members of a sharded cluster. Each side has saved the result before it acts on it."""
+    FetchRoster: _grpc.UnaryUnaryMultiCallable[_repair_pb2.FetchRosterRequest, _repair_pb2.FetchRosterResponse]
+    """Returns the roster without changing it. A starting node checks with it whether it may use its host ID and address."""
     Read: _grpc.UnaryUnaryMultiCallable[_repair_pb2.ReadRequest, _repair_pb2.OperationResults]
     """Reads from a member of a sharded cluster, on behalf of its clients."""
     Write: _grpc.UnaryUnaryMultiCallable[_repair_pb2.WriteRequest, _repair_pb2.OperationResults]
@@ -112,6 +114,8 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     """Releases the snapshot and the lease of a session. An unknown session is not an error."""
     ExchangeRoster: _aio.UnaryUnaryMultiCallable[_repair_pb2.ExchangeRosterRequest, _repair_pb2.ExchangeRosterResponse]  # type: ignore[assignment]
     """Merges the rosters of two members of a sharded cluster. Each side has saved the result before it acts on it."""
+    FetchRoster: _aio.UnaryUnaryMultiCallable[_repair_pb2.FetchRosterRequest, _repair_pb2.FetchRosterResponse]  # type: ignore[assignment]
+    """Returns the roster without changing it. A starting node checks with it whether it may use its host ID and address."""
     Read: _aio.UnaryUnaryMultiCallable[_repair_pb2.ReadRequest, _repair_pb2.OperationResults]  # type: ignore[assignment]
     """Reads from a member of a sharded cluster, on behalf of its clients."""
     Write: _aio.UnaryUnaryMultiCallable[_repair_pb2.WriteRequest, _repair_pb2.OperationResults]  # type: ignore[assignment]
@@ -233,6 +237,14 @@ class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_repair_pb2.ExchangeRosterResponse, _abc.Awaitable[_repair_pb2.ExchangeRosterResponse]]:
         """Merges the rosters of two members of a sharded cluster. Each side has saved the result before it acts on it."""
+
+    @_abc_1.abstractmethod
+    def FetchRoster(
+        self,
+        request: _repair_pb2.FetchRosterRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_repair_pb2.FetchRosterResponse, _abc.Awaitable[_repair_pb2.FetchRosterResponse]]:
+        """Returns the roster without changing it. A starting node checks with it whether it may use its host ID and address."""
 
     @_abc_1.abstractmethod
     def Read(

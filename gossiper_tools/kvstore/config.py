@@ -246,17 +246,14 @@ class KvStoreConfig:
         """
         from gossiper import GossipConfig
 
-        shared_names = ("cluster_name", "advertise", "seeds", "replace", "rejoin", "web_hosts", "interval_seconds")
+        shared_names = ("cluster_name", "advertise", "seeds", "web_hosts", "interval_seconds")
         values: dict[str, object] = {name: getattr(self, name) for name in shared_names} | copy_security_settings(self)
         origins = {**{name: name for name in values}, "listen": "listen_peers"}
         values |= {
             "listen": self.listen_peers,
             "data_dir": self.data_dir / "gossip",
-            "replace_needs_majority": not self.replace_without_majority,
-            # A dead node keeps its partitions, and only a node that gossip remembers can be replaced.
-            "forget_seconds": 0,
         }
-        settings_by_key = {**origins, "data_dir": "data_dir", "replace_needs_majority": "replace_without_majority"}
+        settings_by_key = {**origins, "data_dir": "data_dir"}
         if errors := [
             f"gossip: {key}: cannot be set here; "
             + (f"use the top-level setting {settings_by_key[key]}" if key in settings_by_key else "the store sets it")

@@ -298,10 +298,13 @@ async def drain(world: World, machine: Machine, _rng: Random, seconds: float) ->
         world.log(f"{machine.endpoint}: {error}")
 
 
-async def join(world: World, _machine: Machine, _rng: Random, _seconds: float) -> None:
-    """Add a machine and start its node, unless the cluster has already grown to 1.5 times its initial size."""
+async def join(world: World, machine: Machine, rng: Random, _seconds: float) -> None:
+    """Add a machine, often with the host id of another, unless the cluster has grown to 1.5 times its initial size."""
     if len(world.machines) < world.swarm.nodes * 3 // 2:
-        await world.revive(world.add_machine())
+        newcomer = world.add_machine()
+        if rng.random() < 0.5:
+            newcomer.host_id = machine.host_id
+        await world.revive(newcomer)
 
 
 async def leave(world: World, machine: Machine, rng: Random, _seconds: float) -> None:
@@ -351,35 +354,13 @@ async def replace(world: World, machine: Machine, rng: Random, seconds: float) -
     if world.is_seed(machine) or machine in world.retired:
         return
     await machine.crash()
-    host_id = machine.host_id
     if rng.random() < 0.5:
         machine.reset_as_new_node()
-        machine.replaces = machine.endpoint
     else:
         world.retired.add(machine)
         machine = world.add_machine()
-        machine.replaces = host_id
     await world.hold_fault(seconds)
     await world.revive(machine)
-
-
-async def check_live_members_are_not_replaced(world: World) -> None:
-    """Try to replace members of a healthy, idle cluster, in which gossiped heartbeats spread slowly.
-
-    Raises:
-        Violation: If a replacement starts.
-    """
-    await asyncio.sleep(_IDLE_SECONDS)
-    targets = world.machines[-_REPLACEMENT_ATTEMPTS:]
-    replacements = [world.add_machine() for _ in targets]
-    for replacement, target in zip(replacements, targets, strict=True):
-        replacement.replaces = target.host_id
-    errors = await asyncio.gather(*(replacement.start() for replacement in replacements))
-    for replacement, target, error in zip(replacements, targets, errors, strict=True):
-        if error is None:
-            raise Violation("live_member_replaced", f"{replacement.endpoint} replaced the healthy {target.endpoint}")
-        world.machines.remove(replacement)
-        shutil.rmtree(replacement.directory)
 
 
 FAULTS: Final[Mapping[str, Fault]] = {

@@ -58,8 +58,6 @@ class Machine:
         self.node: Node | None = None
         """The running node, or None if the machine is idle or the node is still starting."""
         self.process: Process | None = None
-        self.replaces: str | None = None
-        """The endpoint or host id to replace when a node next starts on this machine."""
         self.paused = False
         self.network = network
         self.rng = rng
@@ -95,7 +93,6 @@ class Machine:
             listen=self.endpoint,
             data_dir=self.gossip_directory,
             host_id=self.host_id,
-            replace=self.replaces,
             random_seed=self.rng.getrandbits(63),
             **self.settings,
         )
@@ -127,7 +124,6 @@ class Machine:
                 self.network.kill(self.endpoint)
                 await process.cancel_tasks()
                 return error
-            self.replaces = None
             return None
 
     async def stop(self) -> None:

@@ -142,10 +142,6 @@ class World:
             text = str(error)
             if "corrupt" in text:
                 (machine.gossip_directory / "gossip.identity").unlink()
-            elif "cannot replace" in text and "try again" not in text:
-                machine.replaces = None
-            elif "was removed" in text or "has left" in text:
-                machine.reset_as_new_node()
             await asyncio.sleep(machine.rng.uniform(1.0, 5.0))
             if self._faults_over.is_set() and (self.core is None or machine not in self.core):
                 return
@@ -158,22 +154,14 @@ class World:
         return error
 
     async def _watch(self, machine: Machine) -> None:
-        """Restart the node with a new identity if its gossiper stops by itself, which only a removal may cause."""
+        """Report a gossiper that stops by itself, which nothing may cause."""
         node, gossiper = machine.node, machine.member
         if gossiper is None:  # A fault has ended the node before this task began.
             return
         await gossiper.wait_stopped()
         if machine.node is not node:
             return
-        self.log(f"{machine.endpoint} stopped by itself: {gossiper.failure}")
-        self.counts["stopped by itself"] += 1
-        if not self.owners.was_removed(machine.endpoint):
-            self.report(
-                Violation("unexpected_stop", f"{machine.endpoint} stopped without being removed: {gossiper.failure}")
-            )
-        await machine.crash()
-        machine.reset_as_new_node()
-        await self.revive(machine)
+        self.report(Violation("unexpected_stop", f"{machine.endpoint} stopped by itself: {gossiper.failure}"))
 
     # -- faults ------------------------------------------------------------------------------------------------------
 

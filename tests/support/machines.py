@@ -14,6 +14,8 @@ from itertools import product
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec
 
+from sharded_nodes import take_node_settings
+
 from antientropy import LmdbRowStore, RepairConfig, RequestError, SchedulerSettings, ShardedNode
 from antientropy.errors import Reason
 from antientropy.repair.rpc import memory as repair_transport
@@ -38,7 +40,7 @@ class Machine:
     host_id: str
     clock: VirtualClock = field(default_factory=VirtualClock)
     settings: dict[str, Any] = field(default_factory=dict)
-    """Further settings of the gossiper."""
+    """Further settings of the gossiper and the node."""
 
     def erase(self, part: str = "") -> None:
         """Delete ``"rows"``, ``"gossip"`` or the whole directory. The host ID stays the same."""
@@ -104,13 +106,14 @@ class Machines:
             "data_dir": machine.directory / "gossip",
             "seeds": ("127.0.0.1:7000", "127.0.0.2:7000"),
             "join_timeout_seconds": 10.0,
-            "replace_needs_majority": True,
             "random_seed": number,
         }
         store = self._stores[number] = LmdbRowStore(machine.directory / "rows", map_bytes_max=2**27, durable=False)
         transport = MemoryTransport(self.network, machine.endpoint)
+        settings = defaults | machine.settings
+        node_settings = take_node_settings(settings)
         node = ShardedNode(
-            AsyncGossiper(GossipConfig(**defaults | machine.settings), transport=transport, clock=machine.clock.now),
+            AsyncGossiper(GossipConfig(**settings), transport=transport, clock=machine.clock.now),
             store,
             replication_factor=self.replication_factor,
             request_timeout_seconds=REQUEST_TIMEOUT_SECONDS,
@@ -119,6 +122,7 @@ class Machines:
             transport=repair_transport.MemoryPeerTransport(self.network, machine.endpoint),
             random=random.Random(number),
             clock=lambda: machine.clock.now().wall,
+            **node_settings,
         )
         repair_transport.serve(self.network, machine.endpoint, node.repair_service.peer_service)
         try:

@@ -34,7 +34,6 @@ from gossiper import (
     Event,
     EventsMissed,
     LeaderChanged,
-    LocalStopped,
     StateChanged,
     UserEvent,
 )
@@ -214,7 +213,7 @@ class Members(MemoryCluster):
 
     def get_events(self, observer: AsyncGossiper, subject: Subject) -> list[str]:
         """Return the events that ``observer`` received about ``subject``, such as ["joined", "dead: convicted"]."""
-        ignored_types = StateChanged | EndpointSuspected | EndpointTrusted | EventsMissed | LocalStopped | LeaderChanged
+        ignored_types = StateChanged | EndpointSuspected | EndpointTrusted | EventsMissed | LeaderChanged
         return [
             type(event).__name__.removeprefix("Endpoint").lower()
             + (f": {event.reason}" if isinstance(event, EndpointDead | EndpointForgotten) else "")
@@ -250,7 +249,7 @@ def check_order(events: Iterable[Event], local_endpoint: str = "") -> None:
     alive: set[str] = set()
     departed_endpoints: set[str] = set()
     for event in events:
-        if isinstance(event, LeaderChanged | LocalStopped | EventsMissed | UserEvent):
+        if isinstance(event, LeaderChanged | EventsMissed | UserEvent):
             continue
         endpoint = event.endpoint
         if isinstance(event, EndpointForgotten) and endpoint not in generations and event.old.status in GONE_STATUSES:
@@ -267,12 +266,7 @@ def check_order(events: Iterable[Event], local_endpoint: str = "") -> None:
             continue
         previous_generation, generation = generations.get(endpoint, 0), event.new.generation
         assert generation >= previous_generation, f"the generation decreased from {previous_generation}: {event}"
-        if isinstance(event, EndpointReplaced) and event.old.endpoint != endpoint:
-            assert event.old.endpoint in generations, f"replaced an endpoint that never joined: {event}"
-            del generations[event.old.endpoint]
-            alive.discard(event.old.endpoint)
-            departed_endpoints.discard(event.old.endpoint)
-        elif isinstance(event, EndpointRestarted | EndpointReplaced):
+        if isinstance(event, EndpointRestarted | EndpointReplaced):
             assert generation > previous_generation, f"the endpoint restarted without a new generation: {event}"
             departed_endpoints.discard(endpoint)
             if event.new.liveness.value != "down":  # otherwise an EndpointDead event follows

@@ -27,6 +27,11 @@ P = ParamSpec("P")
 KEYS = [key for number in range(1_000) if partition_of(key := b"key%d" % number) % 22 == 0]
 
 
+def take_node_settings(settings: dict[str, Any]) -> dict[str, Any]:
+    """Remove and return the settings that belong to the node and not to its gossiper."""
+    return {name: settings.pop(name) for name in ("replace", "replace_without_majority", "rejoin") if name in settings}
+
+
 class ShardedCluster:
     """Nodes by number. A node keeps its store, its host ID and its endpoint when it is started again."""
 
@@ -56,6 +61,7 @@ class ShardedCluster:
         return self.clock.now().wall
 
     async def start(self, *numbers: int, **settings: Any) -> None:
+        node_settings = take_node_settings(settings)
         for number in numbers:
             defaults: dict[str, Any] = {
                 "cluster_name": "test",
@@ -76,6 +82,7 @@ class ShardedCluster:
                 transport=repair_transport.MemoryPeerTransport(self.network, config.listen),
                 random=random.Random(number),
                 clock=self.now,
+                **node_settings,
             )
             repair_transport.serve(self.network, config.listen, node.repair_service.peer_service)
             await node.start()

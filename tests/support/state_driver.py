@@ -69,7 +69,7 @@ class StateDriver:
 
     def restore_address(self, endpoint: str = A, host_id: str = "") -> None:
         """Add an endpoint of an earlier run whose generation was not saved."""
-        self.state.restore_peers([SavedPeer(endpoint, host_id, "", "", 0)], "local")
+        self.state.restore_peers([SavedPeer(endpoint, host_id, "", "", 0)])
 
     def reply(self, endpoint: str = A) -> None:
         """Record a probe reply from the current generation of `endpoint`."""

@@ -80,6 +80,7 @@ METHODS: Final[Mapping[str, Method]] = MappingProxyType(
             Method("Heartbeat", MethodKind.UNARY, pb.HeartbeatRequest, pb.HeartbeatResponse),
             Method("Close", MethodKind.UNARY, pb.CloseRequest, pb.CloseResponse),
             Method("ExchangeRoster", MethodKind.UNARY, pb.ExchangeRosterRequest, pb.ExchangeRosterResponse),
+            Method("FetchRoster", MethodKind.UNARY, pb.FetchRosterRequest, pb.FetchRosterResponse),
             Method("Read", MethodKind.UNARY, pb.ReadRequest, pb.OperationResults),
             Method("Write", MethodKind.UNARY, pb.WriteRequest, pb.OperationResults),
         )

@@ -1,7 +1,7 @@
 """Looks up members by host id, for operators and for listings.
 
-A member is an address and a generation. Its host id is only a label, which several members share after a move to another
-address, or if a data directory was copied. No member is dropped, rejected or stopped because of it.
+A member is an address and a generation. Its host id is only a label, which several members share after a move to
+another address, or if a data directory was copied. No member is dropped, rejected or stopped because of it.
 """
 
 from __future__ import annotations

@@ -164,7 +164,7 @@ async def test_replacement_never_starts_a_cluster(nodes: Machines) -> None:
     await nodes.crash(1, 2)
     host_id = nodes.machine(2).host_id
     nodes.machine(2).reset_as_new_node()
-    with pytest.raises(GossipError, match="never"):
+    with pytest.raises(ClusterError, match="never"):
         await nodes.start(2, replace=host_id)
 
 
@@ -178,7 +178,7 @@ async def test_replacement_may_restart_alone_only_with_the_same_setting(nodes: M
     await nodes.stop(4, 1, 2)
     await nodes.start(4)
     await nodes.stop(4)
-    with pytest.raises(GossipError, match="never"):
+    with pytest.raises(ClusterError, match="never"):
         await nodes.start(4, replace=nodes.machine(1).host_id)
 
 
@@ -200,7 +200,7 @@ async def test_replacement_waits_for_the_last_holder_across_restarts(nodes: Mach
     await nodes.found()
     await put_on(nodes, 2, 3)
     await nodes.stop(2, 3)
-    await nodes.start(4, replace=nodes.machine(3).host_id, replace_needs_majority=False)
+    await nodes.start(4, replace=nodes.machine(3).host_id, replace_without_majority=True)
     await nodes.wait_until_alive(1, 4)
     await nodes.crash(4)
     await nodes.start(4, **({} if keeps_setting else {"replace": None}))
@@ -261,7 +261,7 @@ async def test_minority_can_neither_replace_nor_remove_a_node_nor_accept_writes(
     await asyncio.sleep(60)
     with pytest.raises(ClusterError):
         await nodes[1].remove(nodes.machine(2).host_id)
-    with pytest.raises(GossipError, match="alive"):
+    with pytest.raises(ClusterError, match="alive"):
         await nodes.start(4, replace=nodes.machine(2).host_id)
     with pytest.raises(RequestError):
         await nodes[1].put(KEY, VALUE)

@@ -52,7 +52,7 @@ async def test_cluster_is_created_although_a_node_was_replaced_before(cluster: S
     await asyncio.sleep(5)
     await cluster.kill(5)
     await asyncio.sleep(30)
-    await cluster.start(1, replace=cluster.host_id(5))
+    await cluster.start(1, replace=cluster.host_id(5), replace_without_majority=True)
     await cluster.start(3)
     await cluster.settle()
 

@@ -56,7 +56,8 @@ class FakeServicer:
 
     # The generated registration function requires every method of the service.
     Read = Write = Copy = Compare
-    Scan = Validate = Confirm = ExchangeRoster = Locate = Measure = Recall = Send = Heartbeat = Close = Compare
+    ExchangeRoster = FetchRoster = Compare
+    Scan = Validate = Confirm = Locate = Measure = Recall = Send = Heartbeat = Close = Compare
 
 
 class Harness:

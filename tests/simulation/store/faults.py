@@ -224,8 +224,8 @@ async def remove(world: StoreWorld, machine: StoreMachine, rng: Random, seconds:
                 break
         await world.hold_fault(min(seconds, 3.0))
         world.network.cut_off(*sides, "both", heal=True)
-        # With this setting gossip lets the node in, so only the roster can keep its rows out.
-        machine.settings["rejoin"] = machine.disk.is_lost and rng.random() < 0.5
+        # This setting must not let its rows in.
+        machine.rejoins = machine.disk.is_lost and rng.random() < 0.5
         await world.revive(machine)
 
 

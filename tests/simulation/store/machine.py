@@ -62,6 +62,9 @@ class StoreMachine(Machine):
         """The replication factor with which the next node is configured."""
         self.crash_countdown: int | None = None
         """The number of writes to the store that succeed before the process is killed, or None."""
+        self.replaces: str | None = None
+        """The host ID that the next node replaces."""
+        self.rejoins = False
         self.is_disk_full = False
         self._schedule = schedule
         self._loop = asyncio.get_running_loop()
@@ -85,6 +88,9 @@ class StoreMachine(Machine):
             gossiper,
             _SimulatedStore(self, process),
             replication_factor=self.replication_factor,
+            replace=self.replaces,
+            replace_without_majority=True,
+            rejoin=self.rejoins,
             config=_REPAIR_CONFIG,
             schedule=self._schedule,
             transport=repair_transport.MemoryPeerTransport(self.network, self.endpoint),

@@ -139,7 +139,7 @@ class StoreWorld(World):
         while machine.node is None and machine not in self.retired:
             machine.settings["seeds"] = self.list_seeds(machine)
             if (error := await self._start(machine)) is None:
-                machine.replication_factor = None
+                machine.replication_factor = machine.replaces = None
                 return
             self.log(f"{machine.endpoint} failed to start: {error}")
             failure_count += 1
