@@ -22,6 +22,7 @@ from gossiper.admin import (
     get_resident_memory_bytes,
 )
 from gossiper.core.model.messages import Liveness, Opinion
+from gossiper.core.state.hosts import expand_host_id
 from gossiper.explain.explanation import Explanation, HistoryEntry, ObserverHealth, ProbeResult, SuspicionLevel
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import run
@@ -162,7 +163,7 @@ def test_host_id_prefix_identifies_a_node() -> None:
         code, details = await call_and_get_error(admin, "Remove", host_id="")
         assert (code, "empty" in details) == (INVALID, True)
         with pytest.raises(ValueError, match=r"\b3\b"):
-            nodes[0]._runner.engine.state.hosts.expand("")
+            expand_host_id(nodes[0]._runner.engine.state.table, "")
         removed = await call(admin, "Remove", host_id=prefix.upper())
         assert (removed.host_id, removed.endpoint) == (nodes[2].host_id, nodes[2].endpoint)
 

@@ -118,11 +118,11 @@ def test_all_config_errors_are_reported_with_their_option_or_file(run: CommandRu
 def test_options_override_the_file_and_states_are_merged(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(
-        'cluster_name = "test"\nlisten = "127.0.0.1:0"\nrejoin = true\ndata_dir = "data"\n'
+        'cluster_name = "test"\nlisten = "127.0.0.1:0"\nmin_members = 2\ndata_dir = "data"\n'
         '[metadata]\nrole = "db"\nzone = "x"\n'
     )
     config = load_config(file, {"rack": "r2", "metadata": {"zone": "y"}}, {})
-    assert (config.rejoin, config.rack, config.data_dir) == (True, "r2", tmp_path / "data")
+    assert (config.min_members, config.rack, config.data_dir) == (2, "r2", tmp_path / "data")
     assert dict(config.metadata) == {"role": "db", "zone": "y"}
 
 

@@ -34,7 +34,6 @@ def collect_problems(**settings: Any) -> list[str]:
         ({"seeds": None}, "seeds: .*list.*None"),
         ({"rack": "\udcff"}, r"rack: .*string.*\\udcff"),
         ({"data_dir": 7}, "data_dir: .*path.*7"),
-        ({"rejoin": "no"}, "rejoin: .*'no'"),
         ({"advertise": "[::]:7000"}, r"advertise: .*wildcard.*\[::\]:7000"),
         ({"listen": "0.0.0.0:1"}, r"advertise: required.*0\.0\.0\.0:1"),
         ({"host_id": "7"}, "host_id: .*UUID.*'7'"),
@@ -59,7 +58,6 @@ def test_environment_overrides_arguments(monkeypatch: pytest.MonkeyPatch) -> Non
         "METADATA": "role=web,http=http://a:1/?x=y",
         "PHI_THRESHOLD": "9",
         "MIN_MEMBERS": "3",
-        "REJOIN": "true",
         "DATA_DIR": "/data",
         "PORT_7000_TCP_ADDR": "10.0.0.1",  # Kubernetes injects variables like this one.
     }
@@ -73,14 +71,13 @@ def test_environment_overrides_arguments(monkeypatch: pytest.MonkeyPatch) -> Non
         metadata=(("role", "web"), ("http", "http://a:1/?x=y")),
         phi_threshold=9.0,
         min_members=3,
-        rejoin=True,
         data_dir=Path("/data"),
         rack="r",
     )
 
 
 def test_environment_errors_name_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, text in {"MIN_MEMBERS": "few", "SEED": "a:1", "REJOIN": "1", "RACK": ""}.items():
+    for name, text in {"MIN_MEMBERS": "few", "SEED": "a:1", "RACK": ""}.items():
         monkeypatch.setenv(f"GOSSIPER_{name}", text)
     with pytest.raises(ConfigError) as caught:
         GossipConfig.from_env(listen="127.0.0.1:0")
@@ -88,7 +85,6 @@ def test_environment_errors_name_the_variable(monkeypatch: pytest.MonkeyPatch) -
         "GOSSIPER_CLUSTER_NAME: .*required",
         "GOSSIPER_MIN_MEMBERS: .*'few'",
         "GOSSIPER_RACK: .*non-empty",
-        "GOSSIPER_REJOIN: .*'1'",
         "GOSSIPER_SEED: unknown.*seeds",
     ]
     for pattern, problem in zip(patterns, sorted(caught.value.problems), strict=True):
@@ -109,12 +105,10 @@ def test_all_errors_are_reported_together() -> None:
     ]
 
 
-def test_data_dir_and_replace_are_normalized() -> None:
+def test_data_dir_is_normalized() -> None:
     directory: Any = "/var/lib/x"
-    host_id = "5F48C90B-0000-4000-8000-00000000000A"
-    config = GossipConfig(cluster_name="test", listen="127.0.0.1:0", data_dir=directory, replace=host_id)
-    assert (config.data_dir, config.replace) == (Path("/var/lib/x"), host_id.lower())
-    assert dataclasses.replace(config, replace="DB1:7000").replace == "db1:7000"
+    config = GossipConfig(cluster_name="test", listen="127.0.0.1:0", data_dir=directory)
+    assert config.data_dir == Path("/var/lib/x")
 
 
 def test_help_describes_every_setting_with_its_default() -> None:

@@ -31,10 +31,6 @@ _HEAL_TIMEOUT_SECONDS: Final = 90.0
 KEYS: Final = tuple(f"key{number}" for number in range(8))
 #: The number of publish calls in a burst, which exceeds the number of versions in one tick.
 BURST_SIZE: Final = 20
-#: The time after which the digest exchanges of a quiet cluster have backed off.
-_IDLE_SECONDS: Final = 5.0
-#: The number of live members that ``check_live_members_are_not_replaced`` tries to replace.
-_REPLACEMENT_ATTEMPTS: Final = 4
 
 
 async def inject_faults(world: World, seconds: float, kinds: Mapping[str, Fault] | None = None) -> None:

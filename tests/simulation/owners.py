@@ -73,10 +73,6 @@ class Owners:
         """Return the history of a generation, or None if it was never started."""
         return self.generations.get(endpoint, {}).get(generation)
 
-    def was_removed(self, endpoint: str) -> bool:
-        """Return True if an operator has ever removed ``endpoint``."""
-        return any(generation.removals for generation in self.generations.get(endpoint, {}).values())
-
     def start_generation(self, endpoint: str, generation: int) -> Generation:
         """Record the start of a generation, which must not have been used before."""
         generations = self.generations.setdefault(endpoint, {})

@@ -19,11 +19,11 @@ import xxhash
 from gossiper.testing import run as run_virtual
 from gossiper.testing.virtual_loop import get_running_virtual_loop
 from tests.simulation.convergence import choose_core, wait_for_convergence
-from tests.simulation.faults import check_live_members_are_not_replaced, heal, inject_faults
+from tests.simulation.faults import heal, inject_faults
 from tests.simulation.jobs.scenarios import run_job_phases
 from tests.simulation.leadership import run_leadership_phases
 from tests.simulation.observer import observe_engines
-from tests.simulation.options import LARGE_NODES, Options
+from tests.simulation.options import Options
 from tests.simulation.overload import run_overload_phases
 from tests.simulation.process import ProcessRunner
 from tests.simulation.shared_map import MapSimulation
@@ -147,8 +147,6 @@ async def _run_state_phases(world: World) -> None:
     # Members that have just started get longer timeouts, which would hide the ordinary ones.
     get_running_virtual_loop().stall(_SUSPENDED_SECONDS)
     await asyncio.sleep(_RECONNECT_SECONDS)
-    if world.swarm.nodes >= LARGE_NODES[0] and world.swarm.detection == "monitors":
-        await check_live_members_are_not_replaced(world)
     await inject_faults(world, world.options.seconds)
     core = choose_core(world, world.create_rng("core"))
     await heal(world, core)

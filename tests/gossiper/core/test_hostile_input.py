@@ -11,7 +11,7 @@ from engine_cluster import Cluster, make_converged_cluster
 
 from gossiper.coordination.jobs.effects import JobAdded
 from gossiper.core.model.application_states import format_left_status, format_removed_status
-from gossiper.core.model.effects import Publish, ReplyReceived, RequestReceived, SendReply, Stop
+from gossiper.core.model.effects import Publish, ReplyReceived, RequestReceived, SendReply
 from gossiper.core.model.messages import (
     ALL_BUCKETS,
     EndpointState,
@@ -141,7 +141,6 @@ def test_forged_state_of_live_member_is_corrected_within_seconds(
     for target in {"victim": [C], "peer": [B], "all": [A, B, C, D]}[recipient]:
         send_rumour(cluster, target, message)
     cluster.run(RECOVERY_ROUNDS)
-    assert not [effect.reason for effect in cluster.effects if isinstance(effect, Stop)]
     assert is_healthy(cluster, 4), {observer: cluster.get_view(observer) for observer in cluster.engines}
 
 

@@ -124,7 +124,7 @@ async def test_restart_increases_the_generation_and_keeps_the_host_id(start: Nod
     events = seed.events()
     await first.stop()
     restarted = await start(listen=first.endpoint, seeds=(seed.endpoint,), data_dir=tmp_path)
-    assert restarted.generation > first.generation == restarted.previous_generation
+    assert restarted.generation > first.generation
     assert restarted.host_id == first.host_id
     received = await collect_events(
         events, lambda event: isinstance(event, EndpointAlive) and event.new.generation == restarted.generation

@@ -9,13 +9,11 @@ from engine_cluster import WALL, Cluster
 from members import Members, cluster_of
 from starting_node import StartingNode, fetch_ack
 
-from gossiper.core.lifecycle.identity import Inheritance
 from gossiper.core.model.application_states import GONE_EXPIRE_SECONDS
 from gossiper.core.model.effects import AssassinateRequested, RemoveRequested, RequestReceived, RoundDue, SendReply
 from gossiper.core.model.messages import (
     ALL_BUCKETS,
     PROTOCOL_VERSION,
-    GossipDigest,
     GossipDigestAck,
     GossipDigestAck2,
     GossipDigestSyn,
@@ -23,8 +21,8 @@ from gossiper.core.model.messages import (
     Sender,
 )
 from gossiper.core.state.liveness import RUNNING_INTERVALS
-from gossiper.core.state.quarantine import SavedPeer, SavedPeers, build_saved_state, round_seen_time
-from gossiper.errors import JoinError, LifecycleError
+from gossiper.core.state.quarantine import SavedPeer, SavedPeers, build_rejection_state, round_seen_time
+from gossiper.errors import LifecycleError
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
 HOST_C = f"host-{C}"
@@ -51,8 +49,8 @@ def make_sender(endpoint: str, generation: int = int(WALL)) -> Sender:
     return Sender("test", PROTOCOL_VERSION, endpoint, generation, failure_detection="heartbeats")
 
 
-def make_startup_syn(*digests: GossipDigest) -> GossipDigestSyn:
-    return GossipDigestSyn(make_sender(D, 0), round(WALL * 1000), buckets=ALL_BUCKETS, digests=digests)
+def make_startup_syn() -> GossipDigestSyn:
+    return GossipDigestSyn(make_sender(C, 0), round(WALL * 1000), buckets=ALL_BUCKETS)
 
 
 def send_syn(cluster: Cluster, syn: GossipDigestSyn) -> GossipDigestAck:
@@ -63,7 +61,7 @@ def get_saved_endpoints(ack: GossipDigestAck) -> list[str]:
     return [state.endpoint for state in ack.states if state.heartbeat == 0]
 
 
-def search(cluster: Cluster, **changes: Any) -> Inheritance:
+def search(cluster: Cluster, **changes: Any) -> int:
     settings: dict[str, Any] = {"seeds": (B, A), **changes}
     return StartingNode(cluster, **settings).search()
 
@@ -71,9 +69,6 @@ def search(cluster: Cluster, **changes: Any) -> Inheritance:
 def test_saved_peers_are_sent_only_to_a_starting_node() -> None:
     cluster = make_restarted_cluster()
     assert get_saved_endpoints(send_syn(cluster, make_startup_syn())) == [C]
-    assert get_saved_endpoints(send_syn(cluster, make_startup_syn(GossipDigest(C, GENERATION_C)))) == [], (
-        "a saved peer that the sender already knows should not be sent"
-    )
     running_sender = make_sender(D)
     ack = send_syn(cluster, GossipDigestSyn(running_sender, 0, buckets=ALL_BUCKETS))
     assert C not in {state.endpoint for state in ack.states}
@@ -84,33 +79,18 @@ def test_running_node_ignores_a_pushed_saved_peer() -> None:
     cluster = make_restarted_cluster(make_saved_peer("10.9.9.9:7000"))
     node = cluster.engines[A]
     before = len(node.state.table)
-    ack2 = GossipDigestAck2(make_sender(B), (build_saved_state(make_saved_peer(), 1000),))
+    ack2 = GossipDigestAck2(make_sender(B), (build_rejection_state(C, GENERATION_C, 1000),))
     effects = node.handle(RequestReceived(ack2), cluster.now)
     assert [effect.reply for effect in effects if isinstance(effect, SendReply)] == [Receipt(0)]
     assert len(node.state.table) == before
 
 
-def test_replacement_at_the_same_address_learns_the_saved_generation() -> None:
-    result = search(make_restarted_cluster(), endpoint=C, host_id="new", replace=HOST_C)
-    assert (result.replaces, result.endpoint_generation) == (f"{HOST_C},{GENERATION_C}", GENERATION_C)
-
-
-def test_saved_peer_reserves_neither_its_address_nor_its_host_id() -> None:
+def test_starting_node_learns_the_saved_generation_of_its_address() -> None:
     cluster = make_restarted_cluster()
     start_time = cluster.time
-    assert search(cluster, endpoint=C, host_id="new").endpoint_generation == GENERATION_C
-    assert search(cluster, endpoint=D, host_id=HOST_C).endpoint_generation == 0
+    assert search(cluster, endpoint=C) == GENERATION_C
+    assert search(cluster, endpoint=D) == 0
     assert cluster.time == start_time, "joining must not wait for a saved peer"
-
-
-def test_live_node_cannot_be_replaced_through_a_saved_entry() -> None:
-    cluster = make_restarted_cluster(seconds=1)
-    cluster.cut_links |= {(A, C), (C, A)}
-    cluster.add(C, seeds=(B,), host_id=HOST_C)
-    cluster.dispatch(B, RequestReceived(GossipDigestAck2(make_sender(C), ())))
-    cluster.run(8)
-    with pytest.raises(JoinError, match="heartbeats"):
-        search(cluster, replace=HOST_C)
 
 
 @pytest.mark.parametrize("force", [False, True])
@@ -160,33 +140,12 @@ async def test_restarts_do_not_postpone_the_expiry_of_a_saved_peer(cluster: Memb
         assert [saved.endpoint for saved in node._runner.engine.state.saved_peers.all()] == expected
 
 
-def test_saved_peer_is_dropped_when_its_host_id_appears_at_another_address() -> None:
-    cluster = make_restarted_cluster()
-    cluster.add(D, host_id=HOST_C)
-    cluster.run(6)
-    for name in (A, B):
-        assert C not in cluster.get_view(name)
-        assert cluster.engines[name].state.saved_peers.all() == []
-
-
-@pytest.mark.slow
-def test_many_saved_peers_are_split_across_replies() -> None:
-    saved = [make_saved_peer(f"10.1.{n >> 8}.{n & 255}:7000") for n in range(2000)]
-    cluster = Cluster(0)
-    cluster.add(A, saved_peers=tuple(saved))
-    first = send_syn(cluster, make_startup_syn())
-    assert first.deferred
-    assert len(get_saved_endpoints(first)) + first.deferred == len(saved)
-    result = search(cluster, seeds=(A,), replace=saved[-1].endpoint)
-    assert result.replaces == f"host-{saved[-1].endpoint},{GENERATION_C}"
-
-
-def test_higher_generation_wins_for_a_duplicate_host_id() -> None:
+def test_saved_peers_may_share_a_host_id() -> None:
     older, newer = make_saved_peer(C, host_id="x"), make_saved_peer(D, host_id="x", generation=GENERATION_C + 2)
     for order in ([older, newer], [newer, older]):
         saved = SavedPeers()
         saved.add(order, WALL)
-        assert saved.all() == [newer]
+        assert saved.all() == [older, newer]
 
 
 def test_future_last_seen_time_is_clamped_to_now() -> None:

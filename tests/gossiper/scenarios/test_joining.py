@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 from members import DROP_FAULT, Members, cluster_of, delay_by, fault_on_link
@@ -17,23 +15,10 @@ NEW_ENDPOINT = "10.0.0.9:7000"
 # -- admission --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("settings", "error_pattern"),
-    [
-        (lambda _: {"cluster_name": "other"}, "'other'"),
-        (lambda live: {"host_id": live.host_id}, "share"),
-        (lambda live: {"replace": live.endpoint}, "alive"),
-        (lambda _: {"replace": str(uuid.UUID(int=5))}, "know"),
-        (lambda live: {"advertise": live.endpoint, "host_id": None}, "alive.*10.0.0.2:7000"),
-    ],
-    ids=["other cluster", "copied data directory", "replaces live member", "replaces unknown node", "address in use"],
-)
 @cluster_of(2)
-async def test_rejected_node_is_invisible_to_members(
-    cluster: Members, settings: Callable[[AsyncGossiper], dict[str, Any]], error_pattern: str
-) -> None:
-    with pytest.raises(JoinError, match=error_pattern):
-        await cluster.start_node(NEW_ENDPOINT, data_dir=None, **settings(cluster.nodes[1]))
+async def test_rejected_node_is_invisible_to_members(cluster: Members) -> None:
+    with pytest.raises(JoinError, match="'other'"):
+        await cluster.start_node(NEW_ENDPOINT, data_dir=None, cluster_name="other")
     await cluster.assert_view_stays(NEW_ENDPOINT, "missing", seconds=20)
 
 
@@ -81,24 +66,22 @@ async def test_seed_from_another_cluster_is_ignored(cluster: Members) -> None:
     await cluster.assert_view_stays(a, "missing", by=[foreign], seconds=1)
 
 
-@cluster_of(2)
-async def test_older_of_two_nodes_with_same_host_id_stops(cluster: Members) -> None:
-    """If a second node starts from a copy of a data directory, the original node stops once the two can communicate."""
-    a, original = cluster.nodes
-    for node in (a, original):
-        cluster.network.cut(NEW_ENDPOINT, node.endpoint)
-    copy = await cluster.start_node(NEW_ENDPOINT, seeds=(NEW_ENDPOINT,), host_id=original.host_id)
-    cluster.network.heal_all()
-    await copy.reload_seeds()
-    await asyncio.sleep(1)
-    joined = await cluster.start_node(seeds=(a.endpoint, NEW_ENDPOINT))
-    async with asyncio.timeout(60):
-        assert "same host id" in (await original.wait_stopped() or "")
-    await cluster.kill(original)
-    await cluster.converged(a, copy, joined)
-    await cluster.assert_view_stays(original, "missing")
-    with pytest.raises(JoinError, match="share"):
-        await cluster.restart(original)
+@cluster_of(3)
+async def test_member_keeps_its_address_although_another_node_advertises_it(cluster: Members) -> None:
+    a, b, live = cluster.nodes
+    other = await cluster.start_node(NEW_ENDPOINT, advertise=live.endpoint, host_id=None)
+    try:
+        await asyncio.sleep(20)
+        generation = live.generation
+        await asyncio.sleep(60)
+        for view in (a.member(live.endpoint), b.member(live.endpoint)):
+            assert view is not None
+            assert (view.alive, view.generation) == (True, generation)
+        assert not live.not_ready_reason()
+        assert other.not_ready_reason()
+    finally:
+        await other.abort()
+        await live.abort()
 
 
 # -- before membership ------------------------------------------------------------------------------------------------

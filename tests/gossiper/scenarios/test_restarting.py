@@ -80,7 +80,7 @@ async def test_clock_two_days_ahead_is_rejected_until_corrected(cluster: Members
     clock.jump_wall(-2 * DAY_SECONDS)
     with pytest.raises(GossipError, match="reset"):
         await cluster.restart(c)
-    await cluster.start_node(c.endpoint, host_id=NEW_HOST_ID, data_dir=None, replace=c.host_id)
+    await cluster.start_node(c.endpoint, host_id=NEW_HOST_ID, data_dir=None)
     await cluster.converged()
     expected_events = ["joined", "alive", "dead: shutdown", "replaced", "alive"]
     await cluster.wait_until(lambda: cluster.get_events(a, c) == cluster.get_events(b, c) == expected_events)
@@ -104,8 +104,7 @@ async def test_member_restarts_at_new_address(cluster: Members) -> None:
     await cluster.crash(c)
     moved = await cluster.restart(c, listen=NEW_ENDPOINT)
     await cluster.converged()
-    await cluster.assert_view_stays(c, "missing")
-    assert cluster.get_events(a, moved) == cluster.get_events(b, moved) == ["joined", "alive", "replaced"]
+    assert cluster.get_events(a, moved) == cluster.get_events(b, moved) == ["joined", "alive"]
 
 
 @cluster_of(3)

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 from members import Members, cluster_of, delay_by
 
-from gossiper import AsyncGossiper, JoinError, LifecycleError, UserEvent
+from gossiper import AsyncGossiper, LifecycleError, UserEvent
 from gossiper.core.detection.monitors import Monitors
 from gossiper.testing import Crossing, Fault, FaultKind
 
@@ -289,7 +289,7 @@ async def test_slow_calls_count_as_overload_although_timers_are_punctual(
 
 
 @cluster_of(0, data_dir=None)
-async def test_live_member_is_neither_replaced_nor_assassinated_while_its_heartbeats_spread_slowly(
+async def test_live_member_is_not_assassinated_while_its_heartbeats_spread_slowly(
     cluster: Members,
 ) -> None:
     seed, *members = await start_together(cluster, 10)
@@ -306,8 +306,7 @@ async def test_live_member_is_neither_replaced_nor_assassinated_while_its_heartb
         and (message.method == "syn" or {message.origin, message.destination} == {seed.endpoint, target.endpoint})
         else None
     )
-    with pytest.raises(JoinError, match="alive"):
-        await cluster.start_node(replace=target.endpoint)
+    await asyncio.sleep(11)
     with pytest.raises(LifecycleError, match="alive"):
         seed.assassinate(target.endpoint)
     await kill_all(cluster)

@@ -65,23 +65,6 @@ async def test_members_that_all_move_reconnect_through_seed_file(cluster: Member
         await cluster.converged()
 
 
-@cluster_of(3)
-async def test_removed_member_cannot_rejoin_while_others_restart(cluster: Members) -> None:
-    """A removed member that reaches no peer waits instead of starting alone, and so still learns of its removal."""
-    a, b, removed = cluster.nodes
-    await cluster.crash(removed)
-    a.remove(removed.host_id)
-    await cluster.wait_for_view(removed, "removed")
-    await asyncio.sleep(3)
-    await cluster.kill(a)
-    await cluster.kill(b)
-    start_task = asyncio.create_task(cluster.restart(removed))
-    await asyncio.sleep(5)
-    await cluster.restart(a)
-    with pytest.raises(JoinError, match="removed"):
-        await start_task
-
-
 # -- seed files -------------------------------------------------------------------------------------------------------
 
 

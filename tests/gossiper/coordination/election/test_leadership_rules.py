@@ -188,15 +188,6 @@ def test_busy_leader_starts_nothing_while_it_drains_and_cannot_delay_leaving() -
     assert not node.token
 
 
-@pytest.mark.parametrize("is_leader", [False, True])
-def test_node_that_is_forced_to_stop_names_no_leader(*, is_leader: bool) -> None:
-    node = create_leader(1) if is_leader else create_candidate(1)
-    node.learn_claim(A, Claim(5, 5))
-    node.engine.local.stop("conflict")
-    node.handle(TimerDue())
-    assert node.leadership.leaders == {}
-
-
 def test_convicted_leader_resigns() -> None:
     node = create_leader(2)
     node.table.set_verdict(node.table.local, 2)

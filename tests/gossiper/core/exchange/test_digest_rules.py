@@ -24,7 +24,7 @@ from gossiper.core.model.messages import (
     GossipDigestAck2,
     GossipDigestSyn,
 )
-from gossiper.core.state.quarantine import SavedPeer, build_rejection_state, build_saved_state
+from gossiper.core.state.quarantine import SavedPeer, build_rejection_state
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 
 EQUAL = Count("gossiper_exchanges_total", "equal", label_name="kind")
@@ -159,15 +159,14 @@ def test_quarantined_sender_gets_a_rejection_or_its_later_state(generation: int,
     assert (ack.requests, set(ack.states)) == ((), {node.export(LOCAL), node.export(A), expected})
 
 
-def test_newcomer_gets_the_confirmed_gone_and_saved_members_that_it_lacks() -> None:
+def test_newcomer_gets_the_confirmed_and_gone_members_that_it_lacks() -> None:
     node = Node()
     node.peer = replace(node.peer, generation=STARTUP_GENERATION)
     node.apply(B)
     node.apply(C, {"STATUS": f"LEFT,{START.wall_ms + 1000}"})
-    node.state.restore_peers([SAVED_PEER], "local")
+    node.state.restore_peers([SAVED_PEER])
     ack, *rest = node.receive_digests()
-    assert (ack.states, ack.deferred, rest) == ((node.export(C), build_saved_state(SAVED_PEER, 1000)), 0, [[], False])
-    assert node.receive_digests(GossipDigest(D, GENERATION))[0].states == (node.export(C),)
+    assert (ack.states, ack.deferred, rest) == ((node.export(C),), 0, [[], False])
 
 
 @pytest.mark.parametrize("generation", [GENERATION, STARTUP_GENERATION])

@@ -309,7 +309,7 @@ def test_hostile_digests_change_nothing_and_get_valid_replies(
     mode: str, digests: tuple[GossipDigest, ...], buckets: Buckets
 ) -> None:
     first, second = create_pair(mode, map(build_delta, PEERS))
-    second.state.restore_peers([SavedPeer(B, "b", "", "", 0)], "")
+    second.state.restore_peers([SavedPeer(B, "b", "", "", 0)])
     before = {member.endpoint: replace(member.build_state(), heartbeat=0) for member in second.state.table}
     syn = GossipDigestSyn(first.state.sender, 0, 0, buckets, digests)
     ack = GossipDigestAck(first.state.sender, 0, requests=digests)

@@ -5,33 +5,25 @@ from __future__ import annotations
 import pytest
 from engine_cluster import WALL, Cluster, make_converged_cluster
 
-from gossiper.core.lifecycle.removal import build_removal
 from gossiper.core.model.application_states import (
     GONE_EXPIRE_SECONDS,
     INITIAL_STATUSES,
-    REPLACES_BYTES_MAX,
     STOPPED_STATUSES,
     TRANSITIONS,
-    ReplacedNode,
     Status,
     can_transition,
     format_left_status,
-    format_replaces,
     parse_expiry_ms,
-    parse_replaces,
 )
 from gossiper.core.model.effects import (
-    AssassinateRequested,
     GenerationPersisted,
     HealthChangeRequested,
     LeaveRequested,
     Publish,
     Published,
-    RemoveRequested,
     RequestReceived,
     ShutdownRequested,
     StatusChangeRequested,
-    Stop,
 )
 from gossiper.core.model.messages import EndpointState, GossipDigestAck2, VersionedValue
 from gossiper.core.state.quarantine import FOREVER, QUARANTINE_ENTRIES_MAX, Quarantine, SavedPeer
@@ -150,118 +142,6 @@ def test_left_status_is_last_version_of_generation() -> None:
 # -- replacement ------------------------------------------------------------------------------------------------------
 
 
-def retire_replacement(cluster: Cluster, replacement: str, departure: str) -> None:
-    """Remove the replacement for ``C`` from the cluster, using the method given by ``departure``."""
-    match departure:
-        case "left":
-            cluster.dispatch(replacement, LeaveRequested())
-            cluster.dispatch(replacement, ShutdownRequested())
-        case "shutdown":
-            cluster.dispatch(replacement, ShutdownRequested())
-        case "leaving":
-            cluster.dispatch(replacement, StatusChangeRequested("LEAVING"))
-    if departure == "leaving":
-        cluster.run(3)
-        del cluster.engines[replacement]
-        return
-    generation = cluster.engines[replacement].generation
-    replaces_value = cluster.get_view(replacement)[replacement][2]["REPLACES"]
-    crash(cluster, replacement)
-    if departure == "removed":
-        cluster.dispatch(A, RemoveRequested(make_host_id(replacement)))
-    elif departure == "assassinated":
-        cluster.dispatch(A, AssassinateRequested(replacement))
-    elif departure == "replaced":
-        cluster.add("10.0.0.99:7000", values={"REPLACES": f"{make_host_id(replacement)},{generation};{replaces_value}"})
-    cluster.run(3)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("departure", ["left", "leaving", "shutdown", "removed", "assassinated", "replaced"])
-def test_replaced_member_does_not_return_after_replacement_departs(departure: str) -> None:
-    cluster = make_converged_cluster(4)
-    generation = crash(cluster, C)
-    stale_engine = cluster.engines.pop(D)
-    new_endpoint = "10.0.0.88:7000"
-    cluster.add(new_endpoint, values={"REPLACES": f"{make_host_id(C)},{generation}"})
-    cluster.run(8)
-    retire_replacement(cluster, new_endpoint, departure)
-    cluster.engines[D] = stale_engine
-    cluster.add("10.0.0.5:7000", seeds=(D,))
-    cluster.run(45)
-    assert [observer for observer in cluster.engines if C in cluster.get_view(observer)] == []
-    assert (new_endpoint in cluster.get_view(A)) == (departure != "replaced")
-    assert cluster.is_converged()
-
-
-def test_removals_with_different_replaces_values_have_different_versions() -> None:
-    cluster = make_converged_cluster(3)
-    crash(cluster, C)
-    state = cluster.engines[A].state
-    plain_removal = build_removal(state, make_host_id(C))
-    member = state.table.get(C)
-    assert member is not None
-    member.values = {**member.values, "REPLACES": VersionedValue(16, "another,5")}
-    removal_with_replaces = build_removal(state, make_host_id(C))
-    assert dict(removal_with_replaces.values)["REPLACES"].value == "another,5"
-    assert removal_with_replaces.states_version != plain_removal.states_version
-
-
-@pytest.mark.parametrize(
-    ("value", "replaced"),
-    [
-        (None, ()),
-        ("", ()),
-        ("one,5", (("one", 5),)),
-        ("one,5;two,7", (("one", 5), ("two", 7))),
-        ("one;two,x;three,;,5;four,²;five,-1;six,9", (("six", 9),)),
-        (f"one,{10**20};two,7", (("two", 7),)),
-    ],
-)
-def test_parse_replaces_skips_invalid_entries(value: str | None, replaced: tuple[tuple[str, int], ...]) -> None:
-    assert tuple(map(tuple, parse_replaces(value))) == replaced
-
-
-def test_replaces_list_is_bounded_and_keeps_newest_entries() -> None:
-    nodes = [ReplacedNode(f"6f9619ff-8b86-4d01-b42d-{n:012}", 1_700_000_000 + n) for n in range(60)]
-    value = format_replaces(nodes)
-    assert value is not None
-    kept_nodes = parse_replaces(value)
-    assert kept_nodes == tuple(nodes[: len(kept_nodes)])
-    assert len(kept_nodes) >= 20
-    assert len(value) <= REPLACES_BYTES_MAX
-    assert format_replaces([]) is None
-    assert format_replaces([ReplacedNode("one", 5), ReplacedNode("two", 6), ReplacedNode("one", 9)]) == "one,9;two,6"
-    long_id = "x" * 2000
-    assert format_replaces([ReplacedNode(long_id, 1), ReplacedNode("two", 6)]) == f"{long_id},1", (
-        "the first entry should be kept"
-    )
-
-
-def test_live_node_is_not_replaced() -> None:
-    cluster = make_converged_cluster(4)
-    new_endpoint = "10.0.0.88:7000"
-    cluster.add(new_endpoint, values={"REPLACES": f"{make_host_id(C)},{cluster.engines[C].generation}"})
-    cluster.run(8)
-    assert cluster.get_view(A)[C][1] == "alive"
-    del cluster.engines[C]
-    cluster.run(45)
-    assert {cluster.get_view(observer)[C][1] for observer in cluster.engines} == {"down"}, (
-        "a replacement should be void once the node was seen alive after it"
-    )
-
-
-def test_duplicate_generation_and_address_stops_one_node() -> None:
-    cluster = Cluster(2)  # No peer has contacted B yet.
-    engine = cluster.engines[B]
-    other_host_id = VersionedValue(16, "aaa")
-    claim = EndpointState(B, engine.generation, 1000, 5, 0, 16, (("HOST_ID", other_host_id),))
-    sender = cluster.engines[A].state.sender
-    cluster.effects.clear()
-    cluster.dispatch(B, RequestReceived(GossipDigestAck2(sender, (claim,))))
-    assert [type(effect) for effect in cluster.effects if isinstance(effect, Stop)] == [Stop]
-
-
 def test_joining_node_stops_without_announcement() -> None:
     cluster = make_converged_cluster(3)
     cluster.add(D, values={"STATUS": "BOOT"})
@@ -290,18 +170,6 @@ def test_saved_peer_that_never_replies_is_eventually_purged() -> None:
     cluster.time += GONE_EXPIRE_SECONDS + 10
     cluster.run(2)
     assert "10.9.9.9:7000" not in cluster.get_view(A)
-
-
-def test_old_address_is_purged_when_both_addresses_are_learned_together() -> None:
-    cluster = make_converged_cluster(2)
-    old_endpoint, new_endpoint = "10.0.0.8:7000", "10.0.0.9:7000"
-    values = (("HOST_ID", VersionedValue(16, "moved")), ("STATUS", VersionedValue(16, "NORMAL")))
-    late_state = EndpointState(old_endpoint, int(cluster.now.wall), 1000, 1, 0, 16, values)
-    cluster.dispatch(A, RequestReceived(GossipDigestAck2(cluster.engines[B].state.sender, (late_state,))))
-    cluster.run(2)
-    cluster.add(new_endpoint, host_id="moved")
-    cluster.run(40)
-    assert cluster.get_view(A).keys() == {A, B, new_endpoint}
 
 
 # -- quarantine -------------------------------------------------------------------------------------------------------

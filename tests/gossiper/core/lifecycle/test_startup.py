@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 import pytest
-from engine_cluster import WALL, Cluster, make_monitored_cluster
+from engine_cluster import WALL, Cluster
 from starting_node import StartingNode, fetch_ack
 
-from gossiper.core.lifecycle.identity import Inheritance
 from gossiper.core.lifecycle.phases import Phase
 from gossiper.core.lifecycle.targets import SELF_CONTACTS_MAX
-from gossiper.core.model.effects import LeaveRequested, ReplyReceived, RequestReceived, SeedsChanged, ShutdownRequested
+from gossiper.core.model.effects import ReplyReceived, RequestReceived, SeedsChanged
 from gossiper.core.model.messages import GossipDigestAck, GossipDigestAck2, GossipDigestSyn, Rumour, Sender
 from gossiper.core.state.quarantine import SavedPeer
 from gossiper.errors import CONNECTION_REFUSED, JoinError, PeerProtocolError
@@ -23,7 +21,7 @@ A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
 SERVICE = "shop.invalid:7000"
 
 
-def search(cluster: Cluster, endpoint: str = D, **settings: Any) -> Inheritance:
+def search(cluster: Cluster, endpoint: str = D, **settings: Any) -> int:
     return StartingNode(cluster, endpoint, **settings).search()
 
 
@@ -46,7 +44,7 @@ def test_new_node_may_join_and_learns_peers() -> None:
     before = {name: cluster.get_view(name) for name in cluster.engines}
     node = StartingNode(cluster)
     result = node.search()
-    assert (result.endpoint_generation, result.replaces, node.has_found_members) == (0, None, True)
+    assert (result, node.has_found_members) == (0, True)
     assert {member.endpoint for member in node.engine.state.table} == {A, B, C}
     assert {name: cluster.get_view(name) for name in cluster.engines} == before, "a search must not change any view"
 
@@ -54,7 +52,7 @@ def test_new_node_may_join_and_learns_peers() -> None:
 def test_restarted_node_learns_its_last_generation() -> None:
     cluster = make_running_cluster()
     generation = cluster.engines.pop(C).generation
-    assert search(cluster, C).endpoint_generation == generation
+    assert search(cluster, C) == generation
 
 
 @pytest.mark.parametrize("mode", ["monitors", "heartbeats"])
@@ -230,142 +228,6 @@ def test_search_fails_if_the_states_never_end() -> None:
 # -- identity ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("caller", "is_proof"),
-    [
-        (None, False),
-        (make_sender(A, 0), False),
-        (make_sender(A, 5, "other"), False),
-        (make_sender(C), False),
-        (make_sender(A), True),
-    ],
-)
-def test_address_of_dead_node_is_free_once_heartbeat_stops_or_member_calls(
-    caller: Sender | None, is_proof: bool
-) -> None:
-    cluster = make_running_cluster()
-    generation = cluster.engines.pop(C).generation
-    node, started_at = StartingNode(cluster, C, host_id="new"), cluster.time
-    if caller is not None:
-        with suppress(PeerProtocolError):
-            node.handle(RequestReceived(GossipDigestSyn(caller, 0)))
-    assert node.search().endpoint_generation == generation
-    assert cluster.time - started_at in ((0,) if is_proof else range(10, 14))
-
-
-@pytest.mark.parametrize(
-    ("endpoint", "host_id", "keyword"), [(C, "new", "address"), (D, f"host-{C}", "copied")], ids=["address", "host id"]
-)
-def test_identity_of_running_member_is_taken(endpoint: str, host_id: str, keyword: str) -> None:
-    with pytest.raises(JoinError, match=keyword):
-        search(make_running_cluster(), endpoint, host_id=host_id)
-
-
-def test_stopped_member_can_be_replaced_without_a_wait() -> None:
-    cluster = make_running_cluster()
-    cluster.dispatch(C, ShutdownRequested())
-    generation, started_at = cluster.engines.pop(C).generation, cluster.time
-    assert search(cluster, replace=C).replaces == f"host-{C},{generation}"
-    assert cluster.time == started_at
-
-
-def test_replacement_needs_a_majority_even_if_all_other_members_have_left() -> None:
-    cluster = make_running_cluster(2)
-    cluster.dispatch(B, ShutdownRequested())
-    del cluster.engines[B]
-    cluster.dispatch(A, LeaveRequested())
-    with pytest.raises(JoinError, match="majority"):
-        search(cluster, host_id=f"host-{B}", replace=B, replace_needs_majority=True)
-
-
-def test_restart_preserves_replaces_value() -> None:
-    """A restarted replacement still publishes REPLACES. Otherwise, peers that missed it would keep the dead node."""
-    cluster = make_running_cluster()
-    generation = cluster.engines.pop(C).generation
-    cluster.run(40)
-    replaces_value = f"host-{C},{generation}"
-    cluster.cut_links = {(B, D), (D, B), (A, B), (B, A)}
-    cluster.add(D, values={"REPLACES": replaces_value})
-    cluster.run(3)
-    assert C not in cluster.get_view(A)
-    assert C in cluster.get_view(B)
-    del cluster.engines[D]
-    cluster.cut_links.clear()
-    result = search(cluster, D, has_run_before=True)
-    assert result.replaces == replaces_value
-    cluster.add(D, generation=result.endpoint_generation + 2, values={"REPLACES": result.replaces})
-    cluster.run(10)
-    assert all(C not in cluster.get_view(observer) for observer in (A, B, D))
-    del cluster.engines[D]
-    cluster.run(3)  # Let both peers learn the last heartbeat, since an advancing one indicates a live node.
-    assert search(cluster, D, host_id="another", replace=D).replaces != replaces_value
-
-
-def make_cluster_with_replacement() -> tuple[Cluster, str]:
-    """Return a cluster in which ``D`` has replaced ``C``, and the REPLACES value that ``D`` publishes."""
-    cluster = make_running_cluster()
-    generation = cluster.engines.pop(C).generation
-    cluster.run(40)
-    replaces_value = f"host-{C},{generation}"
-    cluster.add(D, values={"REPLACES": replaces_value})
-    cluster.run(8)
-    return cluster, replaces_value
-
-
-@pytest.mark.parametrize("endpoint", ["10.0.0.9:7000", D])
-def test_replacing_a_replacement_publishes_full_chain(endpoint: str) -> None:
-    cluster, replaces_value = make_cluster_with_replacement()
-    generation = cluster.engines.pop(D).generation
-    cluster.run(40)
-    result = search(cluster, endpoint, host_id="third", replace=f"host-{D}")
-    assert result.replaces == f"host-{D},{generation};{replaces_value}"
-
-
-@pytest.mark.parametrize(
-    ("endpoint", "host_id"), [(D, f"host-{D}"), ("10.0.0.9:7000", f"host-{D}")], ids=["same address", "new address"]
-)
-def test_returning_replacement_republishes_replaces_value(endpoint: str, host_id: str) -> None:
-    cluster, replaces_value = make_cluster_with_replacement()
-    del cluster.engines[D]
-    cluster.run(40)
-    assert search(cluster, endpoint, host_id=host_id).replaces == replaces_value
-
-
-def test_new_node_at_address_of_departed_replacement_inherits_replaces_value() -> None:
-    cluster, replaces_value = make_cluster_with_replacement()
-    cluster.dispatch(D, LeaveRequested())
-    departed = cluster.engines.pop(D).state.table.local
-    expected = f"{departed.host_id},{departed.generation};{replaces_value}"
-    assert search(cluster, D, host_id="another").replaces == expected
-
-
-def test_completed_replacement_does_not_block_restart() -> None:
-    cluster = make_running_cluster()
-    with pytest.raises(JoinError, match="know"):
-        search(cluster, D, replace="host-of-long-ago")
-    assert search(cluster, D, replace="host-of-long-ago", has_run_before=True).replaces is None
-    generation = cluster.engines.pop(C).generation
-    cluster.run(40)
-    assert search(cluster, C, replace=C, has_run_before=True).endpoint_generation == generation
-
-
-@pytest.mark.parametrize(("target", "keyword"), [("nobody", "know"), (C, "alive"), (B, "gone")])
-def test_unknown_live_or_departed_node_cannot_be_replaced(target: str, keyword: str) -> None:
-    cluster = make_running_cluster()
-    cluster.dispatch(B, LeaveRequested())
-    with pytest.raises(JoinError, match=keyword):
-        search(cluster, D, replace=target)
-
-
-def test_reply_without_host_id_for_local_endpoint_is_insufficient() -> None:
-    cluster = Cluster(0)
-    cluster.add(A, values={"HOST_ID": None})
-    cluster.add(B, values={"HOST_ID": None})
-    cluster.run(5)
-    with pytest.raises(JoinError, match="reported"):
-        search(cluster, B)
-
-
 # -- clocks ------------------------------------------------------------------------------------------------------------
 
 DAY = 86_400.0
@@ -447,19 +309,3 @@ def test_clock_skew_produces_warning(offsets: tuple[float, ...], keywords: tuple
 
 
 # -- admissions --------------------------------------------------------------------------------------------------------
-
-
-def test_admitted_member_cannot_be_replaced_although_its_heartbeat_does_not_spread() -> None:
-    cluster = make_monitored_cluster(10)
-    target = min(cluster.engines.keys() - {A, *cluster.engines[A].state.overlay.neighbors})
-    cluster.dropped_request_types.add(GossipDigestSyn)
-    with pytest.raises(JoinError, match="alive"):
-        search(cluster, "10.0.1.1:7000", replace=target)
-
-
-@pytest.mark.parametrize("rounds", [0, 20])
-def test_dead_member_can_be_replaced_once_its_admission_ends(rounds: int) -> None:
-    cluster = make_monitored_cluster(6)
-    generation = cluster.engines.pop(C).generation
-    cluster.run(rounds)
-    assert search(cluster, "10.0.1.1:7000", replace=C).replaces == f"host-{C},{generation}"

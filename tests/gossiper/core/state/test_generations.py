@@ -7,7 +7,7 @@ from random import Random
 from engine_cluster import create_engine
 
 from gossiper.core.engine import EngineConfig
-from gossiper.core.lifecycle.removal import build_assassination, build_removal
+from gossiper.core.lifecycle.removal import build_assassination, build_removals
 from gossiper.core.model.effects import (
     GenerationNotPersisted,
     GenerationPersisted,
@@ -145,7 +145,7 @@ def make_operator_engine(generation: int = GENERATION) -> GossipEngine:
 
 
 def test_removal_and_restart_converge_in_either_order() -> None:
-    removal = build_removal(make_operator_engine().state, VICTIM_HOST_ID)
+    (removal,) = build_removals(make_operator_engine().state, VICTIM_HOST_ID)
     # The victim is partitioned and its clock is behind, so it derives its generation from the persisted one.
     restarted_state = make_full_state(VICTIM, next_generation(GENERATION, GENERATION - 3600.0), VICTIM_HOST_ID)
     assert merge_states(removal, restarted_state) == merge_states(restarted_state, removal)
@@ -153,9 +153,9 @@ def test_removal_and_restart_converge_in_either_order() -> None:
 
 def test_concurrent_removals_converge_in_any_order() -> None:
     state = make_operator_engine().state
-    first = build_removal(state, VICTIM_HOST_ID)
+    (first,) = build_removals(state, VICTIM_HOST_ID)
     state.table.now = make_time(3)
-    second = build_removal(state, VICTIM_HOST_ID)
+    (second,) = build_removals(state, VICTIM_HOST_ID)
     # A node that assassinates an endpoint may not know its host id.
     state_without_host_id = make_full_state(VICTIM, GENERATION, VICTIM_HOST_ID)
     state_without_host_id = EndpointState(
@@ -181,7 +181,7 @@ def test_concurrent_removals_converge_in_any_order() -> None:
 
 
 def test_removal_of_older_generation_does_not_affect_current_one() -> None:
-    removal = build_removal(make_operator_engine().state, VICTIM_HOST_ID)
+    (removal,) = build_removals(make_operator_engine().state, VICTIM_HOST_ID)
     current_state = make_full_state(VICTIM, next_generation(GENERATION, NOW.wall), VICTIM_HOST_ID)
     assert merge_states(current_state, removal) == merge_states(removal, current_state)
     assert merge_states(removal, current_state)[0] == current_state.generation

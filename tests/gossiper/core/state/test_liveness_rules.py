@@ -86,13 +86,6 @@ def test_saved_address_is_down_and_confirmed() -> None:
     assert (node.member().state, node.member().is_confirmed) == (LivenessState.DOWN, True)
 
 
-def test_host_id_moves_when_its_new_address_replies() -> None:
-    node = create_node()
-    node.add_member(A, HOST_ID="host")
-    node.add_member(B, generation=GENERATION + 2, HOST_ID="host")
-    assert A not in node.table
-
-
 @pytest.mark.parametrize(("verdict", "liveness", "probation"), [(0, "unknown", 0), (1, "alive", 0), (6, "down", 64)])
 def test_verdict_on_an_unknown_member_is_adopted(verdict: int, liveness: str, probation: int) -> None:
     node = create_node(B)

@@ -47,6 +47,7 @@ from gossiper.core.model.messages import (
 )
 from gossiper.core.model.versions import Now, version_of
 from gossiper.core.state import cluster as state_module
+from gossiper.core.state.hosts import expand_host_id, find_by_host_id, list_current_members
 from gossiper.core.state.quarantine import SavedPeer
 
 DAY = 86_400
@@ -65,8 +66,8 @@ def receive_heartbeat(node: StateDriver, heartbeat: int, endpoint: str = A, send
 
 
 def find_endpoint(node: StateDriver, host_id: str) -> str | None:
-    member = node.state.hosts.find(host_id)
-    return None if member is None else member.endpoint
+    members = find_by_host_id(node.table, host_id)
+    return members[0].endpoint if members else None
 
 
 # -- merge -------------------------------------------------------------------------------------------------------------
@@ -457,70 +458,6 @@ def test_a_departure_is_reported_once(node: StateDriver, extra: dict[str, str]) 
 # -- host ids and replacement ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("step", "winner", "loser"), [(2, B, A), (0, B, A), (-2, A, B)])
-def test_a_host_id_conflict_is_resolved_once_the_winner_replies(
-    node: StateDriver, step: int, winner: str, loser: str
-) -> None:
-    node.add_member(A, HOST_ID="id")
-    node.apply(B, {"HOST_ID": "id"}, generation=GENERATION + step)
-    assert find_endpoint(node, "id") == A
-    if winner == B:
-        node.reply(B)
-    event = node.table.drain_events()[-1]
-    assert isinstance(event, EndpointReplaced)
-    assert (event.endpoint, event.old.endpoint, event.new) == (winner, loser, node.view(winner))
-    assert (find_endpoint(node, "id"), loser in node.table) == (winner, False)
-    assert node.state.quarantine.is_rejected(loser, event.old.generation, now=1e18)
-
-
-def test_a_down_endpoint_loses_its_host_id_even_to_an_older_generation(node: StateDriver) -> None:
-    node.add_member(A, HOST_ID="id")
-    node.mark_down()
-    node.add_member(B, generation=GENERATION - 2, HOST_ID="id")
-    assert (find_endpoint(node, "id"), A in node.table) == (B, False)
-
-
-def test_the_first_unverified_claim_keeps_the_host_id(node: StateDriver) -> None:
-    node.apply(A, {"HOST_ID": "id"})
-    node.apply(B, {"key": "x"}, generation=GENERATION - 2)
-    node.apply(B, {"HOST_ID": "id"}, 20, generation=GENERATION - 2)
-    assert (find_endpoint(node, "id"), len(node.table)) == (A, 3)
-    node.reply(B)
-    assert (find_endpoint(node, "id"), len(node.table)) == (B, 3)
-
-
-def test_convicting_an_unverified_claim_removes_it(node: StateDriver) -> None:
-    node.add_member(A, HOST_ID="id")
-    node.apply(B, {"HOST_ID": "id"}, generation=GENERATION + 2)
-    node.mark_down(B)
-    assert (node.view(A).alive, B in node.table) == (True, False)
-
-
-@pytest.mark.parametrize("is_running", [True, False])
-def test_a_displaced_member_is_dropped_for_good_only_if_the_owner_runs(node: StateDriver, is_running: bool) -> None:
-    owner = node.add_member(A, HOST_ID="id")
-    node.apply(B, {"HOST_ID": "id"}, generation=GENERATION + 2)
-    node.mark_down(B)
-    assert node.state.hosts.review_displaced() == [owner]
-    node.advance(1)
-    if is_running:
-        node.state.peers.record_call(owner)
-    else:
-        node.mark_down(A)
-    assert node.state.hosts.review_displaced() == []
-    assert node.state.quarantine.is_permanent(B, GENERATION + 2) == is_running
-
-
-@pytest.mark.parametrize("step", [-2, 2])
-def test_the_local_node_loses_its_host_id_only_to_a_newer_live_node(node: StateDriver, step: int) -> None:
-    node.state.publish({"HOST_ID": "id"}, 10)
-    node.apply(A, {"HOST_ID": "id"}, generation=GENERATION + step)
-    assert (node.state.hosts.winner, A in node.table) == (None, step > 0)
-    if step > 0:
-        node.reply()
-        assert (node.state.hosts.winner, LOCAL in node.table) == (A, True)
-
-
 def test_a_changed_or_deleted_host_id_no_longer_resolves(node: StateDriver) -> None:
     node.add_member(A, HOST_ID="old")
     node.apply(A, {"HOST_ID": "new"}, 20)
@@ -532,68 +469,19 @@ def test_a_changed_or_deleted_host_id_no_longer_resolves(node: StateDriver) -> N
 def test_a_host_id_prefix_must_be_unambiguous(node: StateDriver) -> None:
     node.add_member(A, HOST_ID="ab")
     node.add_member(B, HOST_ID="aBc")
-    node.state.restore_peers([SavedPeer(C, "saved", "", "", GENERATION, int(START.wall))], "local")
-    assert [node.state.hosts.expand(prefix) for prefix in ("ab", "AbC", "s", "x")] == ["ab", "aBc", "saved", "x"]
+    node.state.restore_peers([SavedPeer(C, "saved", "", "", GENERATION, int(START.wall))])
+    assert [expand_host_id(node.table, prefix) for prefix in ("ab", "AbC", "s", "x")] == ["ab", "aBc", "saved", "x"]
     with pytest.raises(ValueError, match="ambiguous"):
-        node.state.hosts.expand("a")
+        expand_host_id(node.table, "a")
     node.apply(B, generation=GENERATION + 2)
-    assert node.state.hosts.expand("a") == "ab"
-
-
-@pytest.mark.parametrize(
-    ("status", "is_down", "step", "is_replaced"),
-    [
-        ("NORMAL", True, 0, True),
-        ("NORMAL", True, -1, False),
-        ("NORMAL", False, 0, False),
-        ("BOOT", True, 0, False),
-    ],
-)
-def test_a_member_replaces_only_a_down_node_up_to_the_named_generation(
-    node: StateDriver, status: str, is_down: bool, step: int, is_replaced: bool
-) -> None:
-    node.apply(C, {"STATUS": "BOOT", "REPLACES": "other,1"})
-    node.add_member(A, HOST_ID="a")
-    node.apply(B, {"STATUS": status, "REPLACES": f"unknown,1;a,{GENERATION + step}"})
-    if is_down:
-        node.mark_down()
-    assert (A not in node.table) == is_replaced
-
-
-def test_the_local_node_replaces_a_node_without_waiting_for_a_conviction(node: StateDriver) -> None:
-    node.add_member(A, HOST_ID="a")
-    node.state.publish({"STATUS": "NORMAL", "HOST_ID": "me"}, 10)
-    node.state.publish({"REPLACES": f"me,{GENERATION};a,{GENERATION}"}, 20)
-    assert (A in node.table, LOCAL in node.table) == (False, True)
-
-
-def test_a_stopped_node_does_not_replace_itself(node: StateDriver) -> None:
-    node.apply(A, {"STATUS": SHUTDOWN, "HOST_ID": "a", "REPLACES": f"a,{GENERATION}"})
-    assert A in node.table
-
-
-@pytest.mark.parametrize(("step", "is_dropped"), [(-1, False), (0, True)])
-@pytest.mark.parametrize("key", ["HOST_ID", "REPLACES"])
-def test_a_saved_peer_is_dropped_when_superseded(node: StateDriver, key: str, step: int, is_dropped: bool) -> None:
-    node.state.restore_peers([SavedPeer(A, "a", "", "", GENERATION, int(START.wall))], "local")
-    value = "a" if key == "HOST_ID" else f"a,{GENERATION + step}"
-    node.apply(B, {"STATUS": "NORMAL", key: value}, generation=GENERATION + step)
-    assert (A not in node.table, node.state.saved_peers.get(A) is None) == (is_dropped, is_dropped)
-
-
-@pytest.mark.parametrize("values", [{"HOST_ID": "a"}, {"REPLACES": f"a,{GENERATION}"}], ids=["moved", "replaced"])
-def test_a_peer_known_only_by_address_is_dropped_when_superseded(node: StateDriver, values: dict[str, str]) -> None:
-    node.restore_address(A, "a")
-    node.restore_address(C, "c")
-    node.apply(B, {"STATUS": "NORMAL", **values})
-    assert (A in node.table, C in node.table) == (False, True)
+    assert expand_host_id(node.table, "a") == "ab"
 
 
 def test_restored_endpoints_are_down_until_they_rejoin() -> None:
     node = StateDriver(networks=Networks(["127.0.0.0/24"]))
-    outside, former = "127.0.1.1:7000", "127.0.0.9:7000"
-    ids = {A: "a", C: "", LOCAL: "predecessor", outside: "outside", former: "local"}
-    node.state.restore_peers([SavedPeer(*pair, "", "", GENERATION, int(START.wall)) for pair in ids.items()], "local")
+    outside = "127.0.1.1:7000"
+    ids = {A: "a", C: "", LOCAL: "predecessor", outside: "outside"}
+    node.state.restore_peers([SavedPeer(*pair, "", "", GENERATION, int(START.wall)) for pair in ids.items()])
     assert [peer.endpoint for peer in node.state.saved_peers.all()] == [A]
     assert (outside in node.table, node.view(LOCAL).generation, node.view(C).host_id) == (False, GENERATION, None)
     view = node.view(A)
@@ -602,14 +490,6 @@ def test_restored_endpoints_are_down_until_they_rejoin() -> None:
     node.apply(A)
     assert node.table.drain_events() == [EndpointJoined(A, node.view())]
     assert node.state.saved_peers.all() == []
-
-
-def test_a_conviction_drops_a_replaced_node_that_was_itself_a_replacement(node: StateDriver) -> None:
-    node.add_member(B, REPLACES=f"abc,{GENERATION}")
-    node.add_member(A, HOST_ID="abc", REPLACES="other,1")
-    assert node.state.hosts.expand("a") == "abc"
-    node.mark_down(A)
-    assert (A in node.table, node.state.hosts.expand("a")) == (False, "a")
 
 
 # -- expiry ------------------------------------------------------------------------------------------------------------
@@ -700,7 +580,7 @@ def test_a_member_with_a_slow_clock_is_forgotten_relative_to_its_conviction(late
 def test_a_restored_address_expires_without_an_event(forget_seconds: int, seconds: int) -> None:
     node = StateDriver(forget_seconds=forget_seconds)
     node.restore_address(A, "a")
-    node.state.restore_peers([SavedPeer(B, "b", "", "", GENERATION, int(START.wall) - 3 * DAY + 10)], "local")
+    node.state.restore_peers([SavedPeer(B, "b", "", "", GENERATION, int(START.wall) - 3 * DAY + 10)])
     node.advance(10)
     node.state.remove_expired()
     assert node.state.saved_peers.all() == []
@@ -860,3 +740,13 @@ def test_a_restart_resets_the_arrival_window() -> None:
     node.apply(generation=GENERATION + 2)
     node.run(30)
     assert node.view().liveness is Liveness.UNKNOWN
+
+
+def test_only_a_confirmed_later_member_hides_one_that_is_down(node: StateDriver) -> None:
+    old = node.add_member(A, HOST_ID="id")
+    node.mark_down(A)
+    node.apply(B, {"HOST_ID": "id"}, generation=GENERATION + 2)
+    assert old in list_current_members(node.table)
+    node.reply(B)
+    assert old not in list_current_members(node.table)
+    assert A in node.table
