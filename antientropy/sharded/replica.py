@@ -101,7 +101,7 @@ class LocalReplica:
         await self._commits.close()
 
     def _check_request(self, host_id: str, operation_count: int) -> None:
-        if self._is_closed or not self._ring.host_id:
+        if self._is_closed or self._ring.rejection or not self._ring.host_id:
             raise CallError(grpc.StatusCode.UNAVAILABLE, "this node is starting or stopping")
         # A node that has taken over an address must not reply in the name of the member that had it.
         if host_id != self._ring.host_id:

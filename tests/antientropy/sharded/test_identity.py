@@ -51,7 +51,10 @@ async def test_copies_of_running_nodes_are_rejected_and_change_nothing(nodes: Ma
         if missing:
             nodes.machine(10 + number).erase(missing)
     for _ in range(2):
-        starts = [nodes.start(number, seeds=(nodes.machine(11).endpoint,)) for number in (11, 12, 13)]
+        starts = [
+            nodes.start(number, seeds=(nodes.machine(11).endpoint, nodes.machine(number).endpoint))
+            for number in (11, 12, 13)
+        ]
         for error in await asyncio.gather(*starts, return_exceptions=True):
             assert isinstance(error, ClusterError)
             assert "copy" in str(error)
@@ -99,6 +102,7 @@ async def test_backup_can_be_tested_under_another_cluster_name(nodes: Machines) 
     await create_cluster(nodes)
     for number in (1, 2, 3):
         copy_machine(nodes, number, 10 + number)
+        (nodes.machine(10 + number).directory / "gossip" / "gossip.peers").unlink()
     await nodes.start(11, 12, 13, cluster_name="drill", seeds=(nodes.machine(11).endpoint,))
     await asyncio.sleep(10)
     await nodes[11].recreate_lost_partitions()
@@ -169,7 +173,7 @@ async def test_running_member_is_not_replaced(nodes: Machines, obstacle: str) ->
         nodes.cut_off([4], [3])
     if obstacle == "accepts no calls":
         target = nodes.machine(3).endpoint
-        nodes.network.faults = lambda message: DROP if message.destination == target and not message.is_reply else None
+        nodes.network.faults = lambda message: DROP if message.destination == target and message.is_request else None
         await nodes.wait_until(lambda: not nodes[1].is_member_alive(nodes.machine(3).host_id))
     with pytest.raises(ClusterError, match="alive"):
         await nodes.start(4, replace=nodes.machine(3).host_id)
@@ -186,6 +190,7 @@ async def test_unknown_member_is_not_replaced(nodes: Machines) -> None:
 
 
 @pytest.mark.parametrize("departure", ["removed", "replaced"])
+@pytest.mark.slow
 @on_machines
 async def test_former_member_returns_only_with_rejoin_and_without_rows(nodes: Machines, departure: str) -> None:
     await create_cluster(nodes, 4 if departure == "removed" else 3)

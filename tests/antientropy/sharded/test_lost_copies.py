@@ -158,13 +158,14 @@ async def test_new_node_at_the_address_of_a_member_takes_over_exactly_its_partit
     assert [row and row.value for row in await nodes[1].read(keys)] == [VALUE] * len(keys)
 
 
+@pytest.mark.parametrize(("crashed", "keyword"), [((1, 2), "majority"), ((1, 2, 3), "never")])
 @on_machines
-async def test_replacement_never_starts_a_cluster(nodes: Machines) -> None:
+async def test_replacement_never_starts_a_cluster(nodes: Machines, crashed: tuple[int, ...], keyword: str) -> None:
     await nodes.found()
-    await nodes.crash(1, 2)
+    await nodes.crash(*crashed)
     host_id = nodes.machine(2).host_id
     nodes.machine(2).reset_as_new_node()
-    with pytest.raises(ClusterError, match="never"):
+    with pytest.raises(ClusterError, match=keyword):
         await nodes.start(2, replace=host_id)
 
 
