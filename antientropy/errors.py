@@ -173,8 +173,8 @@ class MapError(AntiEntropyError):
     """A shared map cannot start, or has rejected a write.
 
     Args:
-        reason: ``limit`` if a limit would be exceeded, ``storage`` if the file cannot be used, or ``incomplete`` if a
-            member that may have the map did not deliver it. It is available as the attribute of the same name.
+        reason: ``limit`` if a limit would be exceeded, ``storage`` if the file cannot be used, or ``not_joined`` if
+            the map has no file and its member has not joined a cluster yet. It is also the attribute of the same name.
         message: A human-readable description.
     """
 

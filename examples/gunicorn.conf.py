@@ -3,8 +3,6 @@
 import importlib
 from typing import Any
 
-timeout = 90  # start() can take up to 60 seconds if another host does not reply.
-
 
 def post_worker_init(worker: Any) -> None:
     """Start the module's member `g`. This runs after the last fork, with or without --preload."""

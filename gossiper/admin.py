@@ -27,17 +27,15 @@ from gossiper.core.model.application_states import Status, can_transition
 from gossiper.core.model.endpoints import canonical_endpoint
 from gossiper.core.model.events import EndpointView
 from gossiper.core.model.messages import Liveness
-from gossiper.errors import CallError, GossipError, LifecycleError, NotRunningError, PublishError, RemoteError
+from gossiper.errors import GossipError, LifecycleError, NotRunningError, PublishError
 from gossiper.explain.text import WIDTH_MAX, format_explanation
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.member.reports import compute_evidence_ages, job_to_dict
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from peerkit.logs import get_logger
-from peerkit.maps import OPEN_KEY_PREFIX, OPERATOR_OPERATIONS, OpenMap, build_handler_name
 from peerkit.rpc.admission import require_admin
 from peerkit.rpc.channels import fill_message
 from peerkit.tasks import shield_quietly
-from peerkit.values import decode_value, encode_value
 
 logger = get_logger(__name__)
 
@@ -56,10 +54,6 @@ _LIVENESS_TO_PROTO: Final = {
     Liveness.SUSPECT: admin_pb2.LIVENESS_SUSPECT,
 }
 _STATM: Final = Path("/proc/self/statm")
-
-
-class _NotFoundError(Exception):
-    """A request names a map or a key that does not exist."""
 
 
 class Application(Protocol):
@@ -131,16 +125,8 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
         except NotRunningError:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, self._describe_ended_gossip())
-        except _NotFoundError as error:
-            await context.abort(grpc.StatusCode.NOT_FOUND, str(error))
         except (ValueError, PublishError) as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        except RemoteError as error:
-            await context.abort(grpc.StatusCode.ABORTED, error.detail)
-        except CallError as error:
-            outcome = "may have been executed" if error.may_have_run else "was not executed"
-            message = f"it got no result from {error.endpoint}, and the request {outcome}"
-            await context.abort(grpc.StatusCode.UNAVAILABLE, message)
         except GossipError as error:
             await context.abort(grpc.StatusCode.INTERNAL, str(error))
 
@@ -288,43 +274,6 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         """Send a user event to the application on every node."""
         await self._node.broadcast(request.name, request.payload)
         return admin_pb2.BroadcastResponse(endpoint=self._node.endpoint)
-
-    # -- shared maps -------------------------------------------------------------------------------------------------
-
-    def _find_maps(self) -> dict[str, list[str]]:
-        """Return the endpoints of the live members that have each map, by its name."""
-        holders: dict[str, list[str]] = {}
-        for view in self._node.members(alive=True):
-            for key, value in view.metadata.items():
-                if key.startswith(OPEN_KEY_PREFIX):
-                    holders.setdefault(OpenMap.parse(value).name, []).append(view.endpoint)
-        return holders
-
-    @_rpc
-    async def ListMaps(self, _: admin_pb2.ListMapsRequest) -> admin_pb2.ListMapsResponse:  # noqa: N802
-        """Return the names of the shared maps that live members have open."""
-        return admin_pb2.ListMapsResponse(names=sorted(self._find_maps()))
-
-    @_rpc
-    async def CallMap(self, request: admin_pb2.CallMapRequest) -> admin_pb2.CallMapResponse:  # noqa: N802
-        """Return the result of an operation on the first member that has the map and receives the call."""
-        # An operator must not reach the application's own handlers, or those that replicate the map.
-        if request.operation not in OPERATOR_OPERATIONS:
-            raise ValueError(f"unknown operation {request.operation!r}")
-        values = [decode_value(data) for data in request.arguments]
-        failure: Exception = _NotFoundError(f"no live member has the map {request.map!r}; see nodetool maps")
-        for endpoint in self._find_maps().get(request.map, ()):
-            try:
-                result = await self._node.call(endpoint, build_handler_name(request.map, request.operation), *values)
-            except CallError as error:
-                if isinstance(error, RemoteError) and error.type_name == "KeyError":
-                    raise _NotFoundError(f"the map {request.map!r} has no key {error.detail}") from None
-                if error.may_have_run:
-                    raise
-                failure = error
-            else:
-                return admin_pb2.CallMapResponse(result=encode_value(result))
-        raise failure
 
     # -- hooks for a subclass, whose checks cannot be forced ---------------------------------------------------------
 

@@ -2,8 +2,6 @@
 
 SQLite does the locking and the crash recovery. No process owns any part of the file, so processes can come and go
 freely. It uses the rollback journal, because a damaged write-ahead log would lose its last commits without an error.
-
-The file is created with all rows of the map in it, so one that exists never holds just the first part of a copy.
 """
 
 from __future__ import annotations
@@ -42,10 +40,6 @@ def _compute_rank(row: Row) -> bytes:
     return row.version.to_bytes(_VERSION_BYTES, "big") + row.digest
 
 
-def _insert_rows(connection: sqlite3.Connection, rows: Iterable[Row]) -> None:
-    connection.executemany(_SAVE, ({"key": row.key, "rank": _compute_rank(row), "value": row.value} for row in rows))
-
-
 class MapFile:
     """One process's connection to the file of a map. All methods raise ``MapError``."""
 
@@ -55,47 +49,39 @@ class MapFile:
         self._connection: sqlite3.Connection
         self._last_sequence = 0
 
-    def exists(self) -> bool:
-        """Return True if the file exists. An unreadable directory is an error, and so is another cluster's file."""
+    def check_directory(self) -> None:
+        """Create the directory, and check that the file could be created in it."""
+        with self._translate_errors("create"):
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            TemporaryDirectory(dir=self._path.parent).cleanup()
+
+    def _create(self) -> None:
+        """Create the file atomically, unless another process is faster. An empty file is then always a damaged one."""
+        self.check_directory()
+        with self._translate_errors("create"), TemporaryDirectory(dir=self._path.parent) as directory:
+            draft = Path(directory, self._path.name)
+            draft.touch(0o600)  # Other users must not read the rows. SQLite gives its journal the same mode.
+            with closing(sqlite3.connect(draft)) as connection, connection:
+                connection.executescript(_CREATE)
+                connection.execute("INSERT INTO cluster VALUES (?)", [self._cluster_name])
+            with suppress(FileExistsError):
+                self._path.hardlink_to(draft)
+
+    def open(self, *, may_create: bool) -> None:
+        """Connect to the file and check it, unless it is already open, or is missing and must not be created."""
+        if self.is_open:
+            return
         with self._translate_errors("open"):
             try:
                 self._path.lstat()
             except FileNotFoundError:
-                return False
-        # A file that is locked or damaged may be this cluster's. It is checked in full when it is opened.
-        with suppress(sqlite3.Error, UnicodeDecodeError), closing(self._connect(0.0)) as connection:
-            self._check_cluster(connection)
-        return True
-
-    def _connect(self, lock_timeout_seconds: float) -> sqlite3.Connection:
-        uri = f"{self._path.as_uri()}?mode=rw"
-        return sqlite3.connect(
-            uri, timeout=lock_timeout_seconds, isolation_level="IMMEDIATE", check_same_thread=False, uri=True
-        )
-
-    def _check_cluster(self, connection: sqlite3.Connection) -> None:
-        name = self._cluster_name
-        if not connection.execute("SELECT 1 FROM cluster WHERE name = ?", [name]).fetchall():
-            raise MapError("storage", f"{self._path} does not belong to the cluster {name!r}; use another path")
-
-    def create(self, rows: Iterable[Row]) -> None:
-        """Create the file atomically, unless another process is faster. An empty file is then always a damaged one."""
-        with self._translate_errors("create"):
-            self._path.parent.mkdir(parents=True, exist_ok=True)
-            with TemporaryDirectory(dir=self._path.parent) as directory:
-                draft = Path(directory, self._path.name)
-                draft.touch(0o600)  # Other users must not read the rows. SQLite gives its journal the same mode.
-                with closing(sqlite3.connect(draft)) as connection, connection:
-                    connection.executescript(_CREATE)
-                    connection.execute("INSERT INTO cluster VALUES (?)", [self._cluster_name])
-                    _insert_rows(connection, rows)
-                with suppress(FileExistsError):
-                    self._path.hardlink_to(draft)
-
-    def open(self) -> None:
-        """Connect to the existing file, and check it."""
-        with self._translate_errors("open"):
-            self._connection = self._connect(_LOCK_TIMEOUT_SECONDS)
+                if not may_create:
+                    return
+                self._create()
+            uri = f"{self._path.as_uri()}?mode=rw"
+            self._connection = sqlite3.connect(
+                uri, timeout=_LOCK_TIMEOUT_SECONDS, isolation_level="IMMEDIATE", check_same_thread=False, uri=True
+            )
             try:
                 self._prepare()
             except BaseException:
@@ -110,7 +96,9 @@ class MapFile:
             raise self._describe_damage(verdict)
         if not self._connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'cluster'").fetchall():
             raise self._describe_damage("it is empty, or is not the file of a map")
-        self._check_cluster(self._connection)
+        name = self._cluster_name
+        if not self._connection.execute("SELECT 1 FROM cluster WHERE name = ?", [name]).fetchall():
+            raise MapError("storage", f"{self._path} does not belong to the cluster {name!r}; use another path")
 
     def read_new_rows(self) -> list[Row]:
         """Return the rows that any process has saved since the last call."""
@@ -132,7 +120,8 @@ class MapFile:
     def save(self, rows: Iterable[Row]) -> None:
         """Save those ``rows`` that win over the saved ones, in one durable transaction."""
         with self._translate_errors("write"), self._connection:
-            _insert_rows(self._connection, rows)
+            records = ({"key": row.key, "rank": _compute_rank(row), "value": row.value} for row in rows)
+            self._connection.executemany(_SAVE, records)
 
     def close(self) -> None:
         """Close the connection, if there is one."""

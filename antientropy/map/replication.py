@@ -2,28 +2,27 @@
 
 These rules hold:
 
-1. A local write is pushed to all live members. A push that fails is not repeated, because repair covers it.
+1. A local write is pushed to all live *holders*, which are the members that announce the map. They do so from their
+   first message on. A push that fails is not repeated, because repair covers it.
 2. Each member publishes its Merkle root through gossip. Copies only advance, so a root is *covered* if this member has
    had it, or has pulled from a member that had it. Once per gossip interval, it pulls from one member whose root is not
    covered. Members that agree therefore make no calls, and constant writes cannot postpone a repair.
 3. A pull descends both Merkle trees and fetches the rows that win. The peer keeps no session and may change meanwhile.
    The pull still gets every row that the peer had when it started, or a newer one.
-4. A member serves only a *complete* copy: one from its file, or from a peer that serves. Before that, it
-   pulls from every peer that replies, because its file may be old.
-5. A member creates an empty map only if the map exists nowhere. It is in no file if the cluster has no record of one
-   (see ``gossiper.coordination.saved_maps``). It is in no memory if every member and seed has replied so, or has no
-   process.
-6. A seed that has just started may not know its cluster yet, so no member is the first to serve in its first intervals.
-   A file is enough only in a cluster of one machine, whose members can all be asked.
+4. A starting member withholds readiness until it has *caught up*, by pulling from every live holder. Holders deliver
+   what they have even while they are catching up themselves, so no two wait for each other.
+5. A live holder that does not deliver is skipped if one that has caught up did, unless it announces a write that is
+   still missing. Otherwise one blocked process would keep all newcomers from becoming ready.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -43,16 +42,17 @@ from antientropy.replica.indexed import in_thread
 from gossiper import (
     AsyncGossiper,
     CallError,
+    EndpointView,
+    Gossiper,
     GossipError,
+    JoinError,
     LifecycleError,
     NotRunningError,
     PublishError,
     Status,
     UnknownHandlerError,
-    UnreachableError,
 )
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.maps import OPEN_KEY_PREFIX, SAVED_KEY_PREFIX, SAVED_MAPS_MAX, OpenMap, build_handler_name
 from peerkit.tasks import WorkerPool
 
 logger = get_logger(__name__)
@@ -63,26 +63,41 @@ T = TypeVar("T")
 _COVERED_ROOTS_MAX: Final = 1_024
 #: The number of chunks that may wait for one peer. Beyond that, the oldest are left to repair.
 _QUEUED_CHUNKS_MAX: Final = 1_024
-#: The number of gossip intervals in which a cluster finds a seed that has been replaced. Each interval brings two calls
-#: on average, so about one in 20,000 takes longer.
-_DISCOVERY_INTERVALS: Final = 5
-#: The time for which a starting map waits for the other members.
-_START_SECONDS: Final = 30.0
-#: The number of silent peers that a message names. A host that is off has a whole range of them.
+#: The deadline of a call, and that of a starting map's first one, which a blocked holder adds to the start.
+_CALL_SECONDS: Final = 5.0
+_FIRST_CALL_SECONDS: Final = 1.0
+#: The times without progress, and in all, after which the member's start returns although the copy is unfinished.
+_STALL_SECONDS: Final = 2.0
+_START_SECONDS: Final = 10.0
+#: The prefix of the gossip key that announces a map, and its value: the name, the root and the weight.
+_KEY_PREFIX: Final = "OPEN_MAP_"
+_ANNOUNCEMENT_PATTERN: Final = re.compile(r"[^,]+,(?P<root>[0-9a-f]*),(?P<weight>[0-9a-f]+)")
+#: The number of peers that a message names.
 _NAMED_PEERS_MAX: Final = 3
 #: The size up to which waiting chunks are pushed in one call.
 _PUSH_BYTES: Final = 256 * 1024
 
 
+def announce_map(gossiper: AsyncGossiper | Gossiper, name: str) -> None:
+    """Make a member that has not started a holder of ``name``. The key is quiet, because every write changes it."""
+    gossiper.add_metadata({build_gossip_key(_KEY_PREFIX, name): f"{name},,0"}, quiet=True)
+
+
+class _Holder(NamedTuple):
+    """A peer that announces the map, with the root and the weight that it has last published."""
+
+    view: EndpointView
+    root: str
+    weight: int
+
+
 class _Description(NamedTuple):
     """The state of a peer's copy."""
 
-    endpoint: str
-    """The endpoint that the peer advertises. A seed may be called under another name."""
     started_at: object
     root: str
     """The root, or an empty string if there is nothing to pull."""
-    is_serving: bool
+    has_caught_up: bool
 
 
 class MapReplicator:
@@ -108,15 +123,16 @@ class MapReplicator:
         self._file = None if path is None else MapFile(path, gossiper.config.cluster_name)
         self.table: Final = MapTable(
             self._file,
+            has_joined=lambda: gossiper.has_joined,
             on_change=lambda keys, root: self.loop.call_soon_threadsafe(self._handle_change, keys, root),
             on_write=lambda chunks: self.loop.call_soon_threadsafe(self._queue_pushes, chunks),
         )
         self.is_serving = False
+        self.has_caught_up = False
+        self._has_warned_of_lag = False
         self.on_stop: Final = ExitStack()
         self._gossiper, self._name, self._clock, self._on_change = gossiper, name, clock, on_change
-        self._is_complete = False
-        self._open_key = build_gossip_key(OPEN_KEY_PREFIX, name)
-        self._saved_key = build_gossip_key(SAVED_KEY_PREFIX, name)
+        self._open_key = build_gossip_key(_KEY_PREFIX, name)
         self._random = Random(gossiper.config.random_seed)  # noqa: S311 - only chooses peers and salts
         self._started_at = [gossiper.generation, self.loop.time()]
         """A value that tells this run of the map from a later one at the same endpoint."""
@@ -132,28 +148,25 @@ class MapReplicator:
     # --- lifecycle ---
 
     async def start(self) -> None:
-        """Load the file, get the map from the peers, and start to serve. After a failure, call :meth:`stop`."""
+        """Load the file, start to serve, and catch up in the background. After a failure, call :meth:`stop`."""
         try:
-            self.add_handler("describe", self._describe)
-            self.add_handler("push", self._receive)
-            self.add_handler("locate", partial(self._run, self.table.locate))
-            self.add_handler("fetch", partial(self._run, self.table.fetch))
+            self._add_handler("describe", self._describe)
+            self._add_handler("push", self._receive)
+            self._add_handler("locate", partial(self._run, self.table.locate))
+            self._add_handler("fetch", partial(self._run, self.table.fetch))
         except LifecycleError:
             raise LifecycleError(f"this member already has the map {self._name!r} open; share that object") from None
         await self._run(self.table.open)
-        await self._join()
-        if self._file is not None and not self._file.is_open:
-            self._check_saved_map_count()
-            await self._run(self._file.create, self.table.unsaved.values())
-            await self._load_file(self._file)
-        await self._run(self.table.sync_file)
-        await self._publish_root()
         self.is_serving = True
+        # This precedes the task, so that the member is not ready for a moment before the copy.
+        withheld = self.on_stop.enter_context(ExitStack())
+        report_progress = withheld.enter_context(self._gossiper.withhold_readiness(f"copying the map {self._name}"))
+        _spawn(self._tasks, self._catch_up(report_progress, withheld.close))
         _spawn(self._tasks, self._run_rounds())
 
-    def add_handler(self, operation: str, handler: Callable[..., Coroutine[Any, Any, Any]]) -> None:
+    def _add_handler(self, operation: str, handler: Callable[..., Coroutine[Any, Any, Any]]) -> None:
         """Handle the calls of ``operation`` on this map until it stops."""
-        name = build_handler_name(self._name, operation)
+        name = f"map/{self._name}/{operation}"
         self._gossiper.handler(name)(handler)
         self.on_stop.callback(self._gossiper.remove_handler, name)
 
@@ -166,8 +179,7 @@ class MapReplicator:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._sync_file()  # The writes in progress are ahead of this in the worker's queue.
         await asyncio.gather(*self._pushes, return_exceptions=True)
-        with suppress(GossipError):
-            await self._gossiper.publish({self._open_key: None})
+        await self._publish_root()  # A later member can then detect that it lacks writes of this one.
         self.on_stop.close()
         await in_thread(self._worker, self.table.close)
         self._worker.shutdown(wait=False)
@@ -178,8 +190,17 @@ class MapReplicator:
             raise NotRunningError(f"the map {self._name!r} has stopped")
         return await in_thread(self._worker, function, *arguments)
 
-    async def _call(self, peer: str, operation: str, *arguments: object) -> Any:
-        return await self._gossiper.call(peer, build_handler_name(self._name, operation), *arguments)
+    async def _call(self, peer: str, operation: str, *arguments: object, seconds: float = _CALL_SECONDS) -> Any:
+        return await self._gossiper.call(peer, f"map/{self._name}/{operation}", *arguments, timeout_seconds=seconds)
+
+    def _find_holders(self, *, alive: bool) -> dict[str, _Holder]:
+        """Return the other holders that are alive, or those that are not, by endpoint."""
+        holders = {}
+        for view in self._gossiper.members(alive=alive):
+            fields = _ANNOUNCEMENT_PATTERN.fullmatch(view.metadata.get(self._open_key, ""))
+            if fields is not None and view.endpoint != self._gossiper.endpoint:
+                holders[view.endpoint] = _Holder(view, fields["root"], int(fields["weight"], 16))
+        return holders
 
     def _count(self, metric: str, amount: int = 1, **labels: str) -> None:
         self._gossiper.metrics.increment(f"antientropy_map_{metric}_total", amount, map=self._name, **labels)
@@ -203,14 +224,11 @@ class MapReplicator:
         self._covered_roots.append(root)
 
     def _queue_pushes(self, chunks: list[bytes]) -> None:
-        # A member that has just opened the map has not been seen with its quiet key yet, so all members are called.
-        for view in self._gossiper.members(alive=True):
-            if view.endpoint == self._gossiper.endpoint:
-                continue
-            if view.endpoint not in self._queues:
-                self._queues[view.endpoint] = deque(maxlen=_QUEUED_CHUNKS_MAX)
-                _spawn(self._pushes, self._push(view.endpoint))
-            self._queues[view.endpoint].extend(chunks)
+        for peer in self._find_holders(alive=True):
+            if peer not in self._queues:
+                self._queues[peer] = deque(maxlen=_QUEUED_CHUNKS_MAX)
+                _spawn(self._pushes, self._push(peer))
+            self._queues[peer].extend(chunks)
 
     async def _push(self, peer: str) -> None:
         queue = self._queues[peer]
@@ -222,7 +240,7 @@ class MapReplicator:
                     size += len(chunks[-1])
                 await self._call(peer, "push", *chunks)
         except UnknownHandlerError:
-            pass  # The member does not have this map.
+            pass  # The member has not opened the map yet, or has closed it.
         except GossipError as error:
             self._count("push_failures")
             self._warn(("push", peer), f"{peer} has missed a write, and must get it by repair: {error}")
@@ -249,20 +267,16 @@ class MapReplicator:
             await asyncio.sleep(self._gossiper.config.interval_seconds)
             try:
                 await self._sync_file()
-                await self._repair()
-                await self._publish_root()
-            except (NotRunningError, LifecycleError):
-                pass  # An operator may have drained the node.
-            except PublishError as error:
-                self._warn("publish", f"other members cannot repair from this one: {error}")
+                if self.has_caught_up:  # Otherwise a repair would fetch the same rows as the copy.
+                    await self._repair()
+                    await self._publish_root()
             except Exception:
                 # Without rounds, the map would keep serving reads, but never catch up again.
                 logger.exception("internal_error map=%s", self._name)
 
     async def _repair(self) -> None:
-        views = self._gossiper.members(alive=True)
-        roots = {view.endpoint: OpenMap.parse(view.metadata.get(self._open_key, "")).root for view in views}
-        peers = [peer for peer, root in roots.items() if root and root not in self._covered_roots]
+        holders = self._find_holders(alive=True)
+        peers = [peer for peer, holder in holders.items() if holder.root and holder.root not in self._covered_roots]
         if not peers:
             return
         peer = self._random.choice(peers)
@@ -277,32 +291,36 @@ class MapReplicator:
     async def _publish_root(self) -> None:
         root = self.table.root
         self._covered_roots.append(root)
-        await publish_changes(self._gossiper, {self._open_key: OpenMap(self._name, root).format()})
+        try:
+            await publish_changes(self._gossiper, {self._open_key: f"{self._name},{root},{self.table.weight:x}"})
+        except (NotRunningError, LifecycleError):
+            pass  # An operator may have drained the node.
+        except PublishError as error:
+            self._warn("publish", f"other members cannot repair from this one: {error}")
 
     async def _describe(self) -> list[object]:
-        is_serving = self.is_serving
-        root = await self._run(lambda: self.table.root)
-        # Starting members would otherwise pass the remains of a lost map to each other, and never create a new one.
-        return [self._gossiper.endpoint, self._started_at, root if self._is_complete else "", is_serving]
+        has_caught_up = self.has_caught_up
+        root = await self._run(lambda: self.table.root)  # This waits for the file to be loaded.
+        return [self._started_at, root, has_caught_up]
 
-    async def _describe_peer(self, peer: str) -> _Description:
-        match await self._call(peer, "describe"):
-            case [str(endpoint), started_at, str(root), bool(is_serving)]:
-                return _Description(endpoint, started_at, root, is_serving)
+    async def _describe_peer(self, peer: str, seconds: float = _CALL_SECONDS) -> _Description:
+        match await self._call(peer, "describe", seconds=seconds):
+            case [started_at, str(root), bool(has_caught_up)]:
+                return _Description(started_at, root, has_caught_up)
         raise PeerMessageError("invalid description of a map")
 
-    async def _pull(self, peer: str, description: _Description) -> None:
+    async def _pull(self, peer: str, description: _Description, on_progress: Callable[[], None] = lambda: None) -> None:
         """Fetch the rows that ``peer`` had at the time of its ``description``, where they win over the local ones."""
         if not description.root or description.root in self._covered_roots:
             return
-        await self._fetch(peer, await self._locate(peer))
+        await self._fetch(peer, await self._locate(peer, on_progress), on_progress)
         if (await self._describe_peer(peer)).started_at != description.started_at:
             raise PeerMessageError("it has restarted during the repair")
         # The root that the peer has published is not covered by this, because it may be that of an earlier run.
         self._covered_roots.append(description.root)
         self._count("repairs", outcome="completed")
 
-    async def _locate(self, peer: str) -> NDArray[np.uint64]:
+    async def _locate(self, peer: str, on_progress: Callable[[], None]) -> NDArray[np.uint64]:
         """Return the ascending tokens at which ``peer`` has a row that may win."""
         with await self._run(self.table.take_snapshot) as snapshot:
             # A sketch would need the peer to keep a snapshot, and cannot see concurrent writes with the same version.
@@ -313,10 +331,11 @@ class MapReplicator:
                 if not isinstance(data, bytes):
                     raise PeerMessageError("invalid reply to a step of a descent")
                 await self._run(locator.feed, LocateReply.decode(data, request))
+                on_progress()
         difference = locator.difference
         return np.union1d(difference.tokens[difference.remote.wins_over(difference.local)], difference.colliding)
 
-    async def _fetch(self, peer: str, tokens: NDArray[np.uint64]) -> None:
+    async def _fetch(self, peer: str, tokens: NDArray[np.uint64], on_progress: Callable[[], None]) -> None:
         while len(tokens):
             chunk = await self._call(peer, "fetch", encode_tokens(tokens[:CHUNK_ROWS]))
             rows = await self._run(self.table.receive, [chunk])
@@ -324,115 +343,89 @@ class MapReplicator:
                 raise PeerMessageError("the fetched rows are not those that were requested")
             tokens = tokens[tokens > np.uint64(rows[-1].token)]
             self._count("repaired_rows", len(rows))
+            on_progress()
 
     # --- starting ---
 
-    async def _join(self) -> None:
-        """Get a complete copy, or create the map. See rules 4 to 6."""
-        await self._load_file_if_present()
-        peers = [view.endpoint for view in self._gossiper.members() if view.endpoint != self._gossiper.endpoint]
-        problems = [f"the first attempt to ask {', '.join([*peers, 'the seeds'])} has not finished"]
+    async def _catch_up(self, report_progress: Callable[[], None], release_readiness: Callable[[], None]) -> None:
+        """Wait for the join, copy the map, and let the member become ready."""
+        interval_seconds = self._gossiper.config.interval_seconds
+        with suppress(NotRunningError):  # The member has stopped, and is about to stop the map.
+            while not self._gossiper.has_joined:
+                self._warn_of_lag("this member has not joined a cluster yet")
+                try:
+                    await self._gossiper.wait_joined()
+                except JoinError:
+                    await asyncio.sleep(interval_seconds)
+            with self._watch_copy(report_progress) as on_progress:
+                seconds = _FIRST_CALL_SECONDS
+                while not await self._try_to_copy(seconds, on_progress):
+                    seconds = _CALL_SECONDS
+                    await self._publish_root()  # A blocked holder must not keep this member's file from the others.
+                    await asyncio.sleep(interval_seconds / 4)
+            await self._publish_root()
+            self.has_caught_up = True
+            release_readiness()
+
+    @contextmanager
+    def _watch_copy(self, report_progress: Callable[[], None]) -> Iterator[Callable[[], None]]:
+        """Provide a function that reports progress, and warn when the member's start no longer waits for the copy."""
+        sources = ", ".join(list(self._find_holders(alive=True))[:_NAMED_PEERS_MAX])
+        warn = partial(self._warn_of_lag, f"this member is not ready until it has finished copying it from {sources}")
+        deadline = self.loop.time() + _START_SECONDS
+        timer = self.loop.call_later(_STALL_SECONDS, warn)
+
+        def on_progress() -> None:
+            nonlocal timer
+            timer.cancel()
+            timer = self.loop.call_at(min(deadline, self.loop.time() + _STALL_SECONDS), warn)
+            report_progress()
+
         try:
-            async with asyncio.timeout(_START_SECONDS):
-                while problems := await self._try_to_join():
-                    await asyncio.sleep(self._gossiper.config.interval_seconds)
-                    await self._load_file_if_present()  # Another process may have created it.
-        except TimeoutError:
-            message = f"cannot get the map {self._name!r} within {_START_SECONDS:g} s: {'; '.join(problems)}"
-            raise MapError("incomplete", message) from None
-        self._is_complete = True
+            yield on_progress
+        finally:
+            timer.cancel()
 
-    async def _load_file_if_present(self) -> None:
-        if self._file is not None and not self._file.is_open and await self._run(self._file.exists):
-            self._check_saved_map_count()
-            await self._load_file(self._file)
-
-    async def _load_file(self, file: MapFile) -> None:
-        # The key comes first, so that peers do not replace a damaged file with an empty map.
-        await publish_changes(self._gossiper, {self._saved_key: self._name})
-        await self._run(file.open)
-        await self._run(self.table.sync_file)
-        self._is_complete = True
-
-    def _is_saved(self) -> bool:
-        return any(self._saved_key in view.metadata for view in self._gossiper.members())
-
-    def _check_saved_map_count(self) -> None:
-        """Refuse a file that the peers could not remember."""
-        peers = [view for view in self._gossiper.members() if view.endpoint != self._gossiper.endpoint]
-        keys = {key for view in peers for key in view.metadata if key.startswith(SAVED_KEY_PREFIX)}
-        if self._saved_key not in keys and len(keys) >= SAVED_MAPS_MAX:
-            raise MapError(
-                "limit",
-                f"cannot save the map {self._name!r}: {SAVED_MAPS_MAX} others have been saved since the cluster "
-                "started; keep the entries in one of them",
-            )
-
-    async def _try_to_join(self) -> list[str]:
-        """Pull from the members that reply, and return the reasons why this one must not serve yet."""
-        views = [view for view in self._gossiper.members() if view.status not in GONE_STATUSES]
-        alive = {view.endpoint for view in views if view.alive}
-        # A member that was drained looks as if it had stopped. A seed that starts during a partition knows no
-        # members, although the other seeds may have the map.
-        others = {view.endpoint for view in views if view.status != Status.SHUTDOWN or self._open_key in view.metadata}
-        others.update(self._gossiper.info().seeds)
-        outcomes: dict[str, _Description | Exception] = {}
-        for group in (alive, others - alive):
-            outcomes |= await self._pull_from_all(sorted(group - {self._gossiper.endpoint}))
-            # A peer that is still starting is not enough, because it may have loaded only an old file so far.
-            if any(isinstance(outcome, _Description) and outcome.is_serving for outcome in outcomes.values()):
-                return []
-        doubts = {peer: doubt for peer, outcome in outcomes.items() if (doubt := _find_doubt(outcome, alive))}
-        return self._list_obstacles(doubts)
-
-    def _list_obstacles(self, doubts: Mapping[str, str]) -> list[str]:
-        """Return the reasons why this member must not be the first to serve the map."""
-        problems = [f"{peer} may have entries ({doubt})" for peer, doubt in doubts.items()]
-        if len(problems) > _NAMED_PEERS_MAX:
-            problems[_NAMED_PEERS_MAX:] = [f"so may {len(problems) - _NAMED_PEERS_MAX} more"]
-        is_new = self._gossiper.info().uptime_seconds < _DISCOVERY_INTERVALS * self._gossiper.config.interval_seconds
-        if is_new and not (self._is_complete and self._is_on_one_machine()):
-            problems.append("this member has just started, and its cluster may not have found it yet")
-        elif self._is_complete:
-            # Otherwise one machine that stays off would keep the whole cluster from restarting.
-            if problems and not any(map(self._gossiper.is_alive, doubts)):
-                self._warn("start", f"starting from the file, which may lack newer writes: {'; '.join(problems)}")
-                return []
-        elif self._is_saved():
-            problems.append("it has been saved, but no member has it open, so start a member that has its file")
-        elif self.table.root:
-            problems.append("its last member has stopped during the copy, so another start creates an empty map")
-        return problems
-
-    def _is_on_one_machine(self) -> bool:
-        """Return True if the members share a range of loopback ports, as those of ``Gossiper("shop")`` do."""
-        config = self._gossiper.config
-        return config.listen.startswith("127.0.0.1:") and "-" in config.listen and config.seeds == (config.listen,)
-
-    async def _pull_from_all(self, peers: list[str]) -> dict[str, _Description | Exception]:
-        """Pull from ``peers``, and return the description or the error of each."""
+    async def _try_to_copy(self, seconds: float, on_progress: Callable[[], None]) -> bool:
+        """Pull from the live holders that reply within ``seconds``, and return whether rules 4 and 5 are satisfied."""
+        holders = self._find_holders(alive=True)
         # Asking them concurrently makes all silent peers cost one timeout. The pulls then fetch each row only once.
-        replies = await asyncio.gather(*map(self._describe_peer, peers), return_exceptions=True)
-        outcomes: dict[str, _Description | Exception] = {}
-        for peer, reply in zip(peers, replies, strict=True):
+        replies = await asyncio.gather(
+            *(self._describe_peer(peer, seconds) for peer in holders), return_exceptions=True
+        )
+        failed: list[_Holder] = []
+        has_full_copy = False
+        for peer, reply in zip(holders, replies, strict=True):
+            if isinstance(reply, UnknownHandlerError):
+                continue  # It does not have the map open.
             try:
                 if isinstance(reply, BaseException):
                     raise reply
-                await self._pull(peer, reply)
-                outcomes[peer] = reply
+                await self._pull(peer, reply, on_progress)
+                has_full_copy |= reply.has_caught_up
             except (CallError, PeerMessageError) as error:
-                outcomes[peer] = error
-        return outcomes
+                self._count("repairs", outcome="failed")
+                self._log_limiter.log(logger, logging.INFO, peer, "map %s: cannot copy: %s", self._name, error)
+                failed.append(holders[peer])
+        await self._sync_file()
+        if has_full_copy:
+            return all(holder.weight <= self.table.weight for holder in failed)
+        if not failed:
+            self._check_absent_holders()
+        return not failed
 
+    def _check_absent_holders(self) -> None:
+        """Warn if a holder that is down may have writes that this member lacks."""
+        for peer, holder in self._find_holders(alive=False).items():
+            # A holder that has stopped in order has published its final weight, so a reload causes no warning.
+            has_stopped = holder.view.status in {Status.SHUTDOWN, *GONE_STATUSES}
+            if not has_stopped or holder.weight > self.table.weight:
+                self._warn_of_lag(f"{peer} is down, and may have other writes")
 
-def _find_doubt(outcome: _Description | Exception, alive: set[str]) -> str | None:
-    """Return why a peer that has not delivered the map may still have it or know of it, or None if it does neither."""
-    if isinstance(outcome, _Description | UnknownHandlerError):
-        # A seed can reply before gossip has brought the members and the saved maps that it knows.
-        return None if outcome.endpoint in alive else "it is not a live member yet"
-    if isinstance(outcome, UnreachableError) and outcome.is_refused:
-        return None
-    return str(outcome)
+    def _warn_of_lag(self, cause: str) -> None:
+        if not self._has_warned_of_lag:
+            self._has_warned_of_lag = True
+            logger.warning("map %s may be behind: %s", self._name, cause)
 
 
 def _spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> None:

@@ -13,37 +13,34 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
-from contextlib import asynccontextmanager, suppress
-from heapq import nsmallest
+from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, Final, NamedTuple
-from weakref import WeakSet
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from weakref import WeakSet, WeakValueDictionary
 
-from antientropy.errors import MapError
-from antientropy.gossip import build_gossip_key
-from antientropy.map.file import MapFile
-from antientropy.map.replication import MapReplicator
+from antientropy.map.replication import MapReplicator, announce_map
 from antientropy.map.table import MutableValue
 from antientropy.repair.metrics import MAP_TEXTS
 from gossiper import AsyncGossiper, Gossiper, NotRunningError
 from peerkit.logs import get_logger
-from peerkit.maps import SAVED_KEY_PREFIX
 from peerkit.metrics import Sample
 from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, run_to_completion
+
+if TYPE_CHECKING:
+    import grpc.aio
 
 logger = get_logger(__name__)
 
 #: A name is also that of a file.
 _NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-#: The number of keys that an operator gets in one call. They fit even if JSON must escape every character.
-_LISTED_KEYS_MAX: Final = 300
 _MISSING: Final = object()
-_replicators: Final = WeakSet[MapReplicator]()
+#: The started maps of this process, by the ``id`` of their gossiper and their name.
+_replicators: Final = WeakValueDictionary[tuple[int, str], MapReplicator]()
 
 
 def _stop_reads_after_fork() -> None:
     """Prevent a forked child from reading copies that nothing updates."""
-    for replicator in _replicators:
+    for replicator in _replicators.values():
         replicator.is_serving = False
 
 
@@ -87,11 +84,9 @@ class _MapBase(Mapping[str, Any]):
         self._name, self._clock = name, clock
         self._path = None if path is None else Path(path).absolute() / f"{name}.sqlite3"
         gossiper.attach(self._run)
-        # After a restart of the whole cluster, no peer may create an empty map before this file has been opened. The
-        # map's start reports an unusable file.
-        with suppress(MapError):
-            if self._path is not None and MapFile(self._path, gossiper.config.cluster_name).exists():
-                gossiper.add_metadata({build_gossip_key(SAVED_KEY_PREFIX, name): name})
+        gossiper.add_service(self._add_admin_service)
+        announce_map(gossiper, name)
+        self._gossiper_id = id(gossiper)
         self._replicator: MapReplicator | None = None
         self._watchers = WeakSet[_Watcher]()
         self._callbacks: list[Callable[[MapChange], object]] = []
@@ -158,13 +153,9 @@ class _MapBase(Mapping[str, Any]):
     @asynccontextmanager
     async def _run(self, gossiper: AsyncGossiper) -> AsyncIterator[None]:
         replicator = self._replicator = MapReplicator(gossiper, self._name, self._path, self._clock, self._notify)
-        _replicators.add(replicator)
+        _replicators[self._gossiper_id, self._name] = replicator
         try:
             await replicator.start()
-            replicator.add_handler("list", self._list_keys)
-            replicator.add_handler("get", self._get)
-            replicator.add_handler("set", self._set)
-            replicator.add_handler("delete", self._delete)
             replicator.on_stop.callback(gossiper.metrics.add_source(self._collect_samples, MAP_TEXTS))
             self._start_callbacks()
             yield
@@ -175,17 +166,18 @@ class _MapBase(Mapping[str, Any]):
     async def _write(self, entries: Mapping[str, Any], deleted_keys: Iterable[str] = ()) -> None:
         await self._get_replicator().write(entries, deleted_keys)
 
-    async def _list_keys(self, after_key: str | None) -> list[str]:
-        return nsmallest(_LISTED_KEYS_MAX, (key for key in self if after_key is None or key > after_key))
+    def _add_admin_service(self, server: grpc.aio.Server) -> None:
+        """Add the service for all maps of this member. The server uses that of the first map."""
+        from peerkit.rpc.lazy import add_lazy_service  # noqa: PLC0415 - in-memory users need no gRPC
 
-    async def _get(self, key: str) -> Any:
-        return self[key]
+        def register(server: grpc.aio.Server) -> None:
+            from antientropy.map.admin import MapAdmin  # noqa: PLC0415 - loaded on first use
+            from antientropy.v1.admin_pb2_grpc import add_MapAdminServiceServicer_to_server  # noqa: PLC0415
 
-    async def _set(self, key: str, value: Any) -> None:
-        await self._write({key: value})
+            admin = MapAdmin(lambda name: _replicators.get((self._gossiper_id, name)))
+            add_MapAdminServiceServicer_to_server(admin, server)
 
-    async def _delete(self, key: str) -> None:
-        await self._write({}, [key])
+        add_lazy_service(server, "antientropy.v1.MapAdminService", register)
 
     def _collect_samples(self) -> Iterator[Sample]:
         if self._replicator is not None:
@@ -258,8 +250,8 @@ class AsyncSharedMap(_MapBase):
     eventually consistent: a write wins over those that its member has seen, and the clocks order concurrent ones.
 
     Args:
-        gossiper: The member, which starts and stops the map. Its start raises ``MapError`` if the file cannot be used,
-            or if a member that may have the map does not deliver it within 30 seconds.
+        gossiper: The member, which starts and stops the map. Its start raises ``MapError`` if the file cannot be used.
+            It is not ready until it has copied the map from the live members that have it.
         name: The name of the map: at most 64 letters, digits and ``._-``.
         path: The directory in which the map is saved. All processes of a machine can use the same one. Without it, the
             map exists only as long as some member has it open.
@@ -303,7 +295,7 @@ class AsyncSharedMap(_MapBase):
             key: Any string of at most 500 bytes.
             value: A JSON value or bytes, of at most 64 KiB.
         """
-        await self._set(key, value)
+        await self._write({key: value})
 
     async def delete(self, key: str) -> None:
         """Delete an entry, even one that this member has not received yet. The errors are those of :meth:`update`.
@@ -311,7 +303,7 @@ class AsyncSharedMap(_MapBase):
         Args:
             key: The key of the entry.
         """
-        await self._delete(key)
+        await self._write({}, [key])
 
     async def update(self, entries: Mapping[str, Any]) -> None:
         """Write all ``entries`` or none. They are saved when this returns, but readers may see them one by one.
@@ -322,7 +314,8 @@ class AsyncSharedMap(_MapBase):
         Raises:
             TypeError: A key is not a string, or a value is neither JSON nor bytes.
             ValueError: A value has an infinite number or NaN, or is nested too deeply.
-            MapError: A limit would be exceeded, or the file cannot be written.
+            MapError: A limit would be exceeded, the file cannot be written, or there is no file and the member has not
+                joined a cluster yet.
             NotRunningError: The map is not running.
         """
         await self._write(dict(entries))
@@ -363,8 +356,8 @@ class SharedMap(_MapBase, MutableMapping[str, Any]):
     and then write, such as ``pop`` and ``setdefault``, are not atomic.
 
     Args:
-        gossiper: The member, which starts and stops the map. Its start raises ``MapError`` if the file cannot be used,
-            or if a member that may have the map does not deliver it within 30 seconds.
+        gossiper: The member, which starts and stops the map. Its start raises ``MapError`` if the file cannot be used.
+            It is not ready until it has copied the map from the live members that have it.
         name: The name of the map: at most 64 letters, digits and ``._-``.
         path: The directory in which the map is saved. All processes of a machine can use the same one. Without it, the
             map exists only as long as some member has it open.
@@ -420,7 +413,7 @@ class SharedMap(_MapBase, MutableMapping[str, Any]):
         """
         value = self.get(key, _MISSING)
         if value is not _MISSING:
-            self._gossiper.run_async(lambda _: self._delete(key))
+            self._gossiper.run_async(lambda _: self._write({}, [key]))
             return value
         if default is _MISSING:
             raise KeyError(key)

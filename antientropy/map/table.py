@@ -7,8 +7,10 @@ These invariants hold:
 2. A local write has a higher version than the row that it replaces, whatever the clock says.
 3. A local write is saved before anybody can read it. If it cannot be saved, it has not happened.
 4. Limits on the size of the map apply only to local writes. Otherwise two sides of a partition might never converge.
+5. Until its member has joined a cluster, a map without a file rejects writes and creates no file. Otherwise an
+   application that finds it empty would replace the cluster's values with defaults, in this run or the next.
 
-One worker thread calls all methods. Any thread may read ``values`` and ``root``.
+One worker thread calls all methods. Any thread may read ``values``, ``weight`` and ``root``.
 """
 
 from __future__ import annotations
@@ -116,31 +118,38 @@ class MapTable:
 
     Args:
         file: The file in which the rows are saved once it is open, if there is one.
+        has_joined: A function that returns whether the member has joined or founded a cluster.
         on_change: A function that receives the keys that have changed, and the new ``root``.
         on_write: A function that receives the chunks of a local write, for the peers.
 
     Attributes:
         values: The value of each key that is not deleted. Lists and dictionaries are a :class:`MutableValue`.
+        weight: The sum of all versions. By invariant 1, a copy with a higher weight has a write that this one lacks.
     """
 
     def __init__(
         self,
         file: MapFile | None,
+        has_joined: Callable[[], bool],
         on_change: Callable[[list[str], str], object],
         on_write: Callable[[list[bytes]], object],
     ) -> None:
         self.values: Final[dict[str, Any]] = {}
+        self.weight = 0
         self.store: Final = MemoryRowStore()
         self._replica = Replica(self.store, tree_depth=_TREE_DEPTH)
         self._on_change, self._on_write = on_change, on_write
         self._digest = 0
-        self._file = file
-        self.unsaved: dict[bytes, Row] = {}
+        self._file, self._has_joined = file, has_joined
+        self._unsaved: dict[bytes, Row] = {}
         """The rows from peers that the file may lack. Until the file is open, these are all rows."""
 
     def open(self) -> None:
-        """Build the empty Merkle tree."""
+        """Build the Merkle tree, and load the file. Raise ``MapError`` if it cannot be read or created."""
         self._replica.open()
+        self._load_new_rows()
+        if self._file is not None and not self._file.is_open:
+            self._file.check_directory()
 
     def close(self) -> None:
         """Close the file."""
@@ -152,7 +161,14 @@ class MapTable:
 
     def write(self, entries: Mapping[bytes, bytes], now_seconds: float) -> None:
         """Save and apply a local write, or raise ``MapError`` and change nothing. An empty value deletes its key."""
+        has_joined = self._has_joined()  # If this is True, the next line opens the file or raises.
         self._load_new_rows()  # A write to a file that is known to be damaged would be lost at the next start.
+        if not has_joined and (self._file is None or not self._file.is_open):
+            raise MapError(
+                "not_joined",
+                "cannot write to a map without a file before its member has joined or founded a cluster; nothing was "
+                "written, so try again after the gossiper's wait_joined()",
+            )
         rows = []
         added_keys = added_bytes = 0
         for key, value in entries.items():
@@ -188,25 +204,28 @@ class MapTable:
         except (DecodeError, TypeError, ValueError) as error:
             raise PeerMessageError(f"invalid row of a map: {error}") from error
         if self._file is not None:
-            self.unsaved.update(winners)
+            self._unsaved.update(winners)
         return rows
 
     def sync_file(self) -> None:
         """Load what other processes have saved, and save what only peers have sent. This may raise ``MapError``."""
         self._load_new_rows()
-        if self._file is not None and self._file.is_open and self.unsaved:
-            self._file.save(self.unsaved.values())
-            self.unsaved.clear()
+        if self._file is not None and self._file.is_open and self._unsaved:
+            self._file.save(self._unsaved.values())
+            self._unsaved.clear()
 
     def _load_new_rows(self) -> None:
-        if self._file is None or not self._file.is_open:
+        if self._file is None:
+            return
+        self._file.open(may_create=self._has_joined())
+        if not self._file.is_open:
             return
         # A process may have been killed between saving a write and pushing it.
         rows = self._file.read_new_rows()
         self._apply(rows)
         for row in rows:
-            if self.unsaved.get(row.key) == row:
-                del self.unsaved[row.key]
+            if self._unsaved.get(row.key) == row:
+                del self._unsaved[row.key]
 
     def _apply(self, rows: Iterable[Row]) -> dict[bytes, Row]:
         """Apply those ``rows`` that win, and return them by key."""
@@ -221,6 +240,7 @@ class MapTable:
         replaced = [row for row in map(self.store.get, winners) if row is not None]
         self.store.apply(winners.values())
         self._digest = reduce(xor, (int.from_bytes(row.digest) for row in (*replaced, *winners.values())), self._digest)
+        self.weight += sum(row.version for row in winners.values()) - sum(row.version for row in replaced)
         changed_keys = []
         for row, (key, value) in zip(winners.values(), entries, strict=True):
             if not row.deleted:

@@ -61,7 +61,7 @@ from antientropy.sharded.ring import Ring
 from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.rpc.admission import ADMIN_SERVICES
+from peerkit.rpc.admission import GOSSIP_ADMIN, REPAIR_ADMIN, RING_ADMIN
 from peerkit.rpc.channels import ListenError
 from peerkit.rpc.lazy import add_lazy_service
 from peerkit.tls.settings import copy_security_settings, list_choices
@@ -587,7 +587,7 @@ class ShardedNode:
     # --- listeners ---
 
     def _add_admin_services(self, server: grpc.aio.Server) -> None:
-        for name in ADMIN_SERVICES:
+        for name in (GOSSIP_ADMIN, REPAIR_ADMIN, RING_ADMIN):
             # The port opens before the roster is loaded, and until then a removal would bypass the roster's checks.
             add_lazy_service(server, name, self._register_admin, lambda: self._commands.is_started)
 

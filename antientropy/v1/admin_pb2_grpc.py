@@ -835,3 +835,179 @@ class RingAdminService(object):
             timeout,
             metadata,
             _registered_method=True)
+
+
+class MapAdminServiceStub(object):
+    """Reads and writes the shared maps of one member. For each of them, the member publishes a gossip state whose key starts
+    with "OPEN_MAP_", and whose first comma-separated field is the name.
+
+    Keys and values are encoded as in gossiper/v1/calls.proto. The status is NOT_FOUND for an unknown map or key, and
+    UNAVAILABLE until the member has copied the map.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.ListKeys = channel.unary_unary(
+                '/antientropy.v1.MapAdminService/ListKeys',
+                request_serializer=antientropy_dot_v1_dot_admin__pb2.ListKeysRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_admin__pb2.ListKeysResponse.FromString,
+                _registered_method=True)
+        self.GetEntry = channel.unary_unary(
+                '/antientropy.v1.MapAdminService/GetEntry',
+                request_serializer=antientropy_dot_v1_dot_admin__pb2.GetEntryRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_admin__pb2.GetEntryResponse.FromString,
+                _registered_method=True)
+        self.WriteEntry = channel.unary_unary(
+                '/antientropy.v1.MapAdminService/WriteEntry',
+                request_serializer=antientropy_dot_v1_dot_admin__pb2.WriteEntryRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_admin__pb2.WriteEntryResponse.FromString,
+                _registered_method=True)
+
+
+class MapAdminServiceServicer(object):
+    """Reads and writes the shared maps of one member. For each of them, the member publishes a gossip state whose key starts
+    with "OPEN_MAP_", and whose first comma-separated field is the name.
+
+    Keys and values are encoded as in gossiper/v1/calls.proto. The status is NOT_FOUND for an unknown map or key, and
+    UNAVAILABLE until the member has copied the map.
+    """
+
+    def ListKeys(self, request, context):
+        """Lists one page of keys in ascending order. The page after the last one is empty.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetEntry(self, request, context):
+        """Returns the value of a key.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WriteEntry(self, request, context):
+        """Sets or deletes an entry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_MapAdminServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'ListKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListKeys,
+                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.ListKeysRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_admin__pb2.ListKeysResponse.SerializeToString,
+            ),
+            'GetEntry': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetEntry,
+                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.GetEntryRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_admin__pb2.GetEntryResponse.SerializeToString,
+            ),
+            'WriteEntry': grpc.unary_unary_rpc_method_handler(
+                    servicer.WriteEntry,
+                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.WriteEntryRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_admin__pb2.WriteEntryResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'antientropy.v1.MapAdminService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('antientropy.v1.MapAdminService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class MapAdminService(object):
+    """Reads and writes the shared maps of one member. For each of them, the member publishes a gossip state whose key starts
+    with "OPEN_MAP_", and whose first comma-separated field is the name.
+
+    Keys and values are encoded as in gossiper/v1/calls.proto. The status is NOT_FOUND for an unknown map or key, and
+    UNAVAILABLE until the member has copied the map.
+    """
+
+    @staticmethod
+    def ListKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.MapAdminService/ListKeys',
+            antientropy_dot_v1_dot_admin__pb2.ListKeysRequest.SerializeToString,
+            antientropy_dot_v1_dot_admin__pb2.ListKeysResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetEntry(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.MapAdminService/GetEntry',
+            antientropy_dot_v1_dot_admin__pb2.GetEntryRequest.SerializeToString,
+            antientropy_dot_v1_dot_admin__pb2.GetEntryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WriteEntry(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.MapAdminService/WriteEntry',
+            antientropy_dot_v1_dot_admin__pb2.WriteEntryRequest.SerializeToString,
+            antientropy_dot_v1_dot_admin__pb2.WriteEntryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

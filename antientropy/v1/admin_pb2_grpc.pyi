@@ -283,3 +283,73 @@ class RingAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """
 
 def add_RingAdminServiceServicer_to_server(servicer: RingAdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class MapAdminServiceStub:
+    """Reads and writes the shared maps of one member. For each of them, the member publishes a gossip state whose key starts
+    with "OPEN_MAP_", and whose first comma-separated field is the name.
+
+    Keys and values are encoded as in gossiper/v1/calls.proto. The status is NOT_FOUND for an unknown map or key, and
+    UNAVAILABLE until the member has copied the map.
+    """
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> MapAdminServiceAsyncStub: ...
+    ListKeys: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListKeysRequest, _admin_pb2.ListKeysResponse]
+    """Lists one page of keys in ascending order. The page after the last one is empty."""
+    GetEntry: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetEntryRequest, _admin_pb2.GetEntryResponse]
+    """Returns the value of a key."""
+    WriteEntry: _grpc.UnaryUnaryMultiCallable[_admin_pb2.WriteEntryRequest, _admin_pb2.WriteEntryResponse]
+    """Sets or deletes an entry."""
+
+@_typing.type_check_only
+class MapAdminServiceAsyncStub(MapAdminServiceStub):
+    """Reads and writes the shared maps of one member. For each of them, the member publishes a gossip state whose key starts
+    with "OPEN_MAP_", and whose first comma-separated field is the name.
+
+    Keys and values are encoded as in gossiper/v1/calls.proto. The status is NOT_FOUND for an unknown map or key, and
+    UNAVAILABLE until the member has copied the map.
+    """
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ListKeys: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListKeysRequest, _admin_pb2.ListKeysResponse]  # type: ignore[assignment]
+    """Lists one page of keys in ascending order. The page after the last one is empty."""
+    GetEntry: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetEntryRequest, _admin_pb2.GetEntryResponse]  # type: ignore[assignment]
+    """Returns the value of a key."""
+    WriteEntry: _aio.UnaryUnaryMultiCallable[_admin_pb2.WriteEntryRequest, _admin_pb2.WriteEntryResponse]  # type: ignore[assignment]
+    """Sets or deletes an entry."""
+
+class MapAdminServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Reads and writes the shared maps of one member. For each of them, the member publishes a gossip state whose key starts
+    with "OPEN_MAP_", and whose first comma-separated field is the name.
+
+    Keys and values are encoded as in gossiper/v1/calls.proto. The status is NOT_FOUND for an unknown map or key, and
+    UNAVAILABLE until the member has copied the map.
+    """
+
+    @_abc_1.abstractmethod
+    def ListKeys(
+        self,
+        request: _admin_pb2.ListKeysRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListKeysResponse, _abc.Awaitable[_admin_pb2.ListKeysResponse]]:
+        """Lists one page of keys in ascending order. The page after the last one is empty."""
+
+    @_abc_1.abstractmethod
+    def GetEntry(
+        self,
+        request: _admin_pb2.GetEntryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.GetEntryResponse, _abc.Awaitable[_admin_pb2.GetEntryResponse]]:
+        """Returns the value of a key."""
+
+    @_abc_1.abstractmethod
+    def WriteEntry(
+        self,
+        request: _admin_pb2.WriteEntryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.WriteEntryResponse, _abc.Awaitable[_admin_pb2.WriteEntryResponse]]:
+        """Sets or deletes an entry."""
+
+def add_MapAdminServiceServicer_to_server(servicer: MapAdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

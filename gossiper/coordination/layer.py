@@ -2,7 +2,6 @@
 
 * ``election`` decides which member leads a role, and ``jobs`` decides when a leader runs its job.
 * ``owners`` decides which member owns a key.
-* ``saved_maps`` remembers which shared maps exist in files.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ from gossiper.coordination.jobs.records import RunRecord
 from gossiper.coordination.jobs.scheduler import Scheduler
 from gossiper.coordination.owners import Owners
 from gossiper.coordination.roles import check_published_role
-from gossiper.coordination.saved_maps import SavedMaps
 from gossiper.core.interface import CoreInterface
 from gossiper.core.model.effects import (
     Effect,
@@ -49,7 +47,6 @@ class Coordination:
         self.owners = Owners(core)
         self.leadership = Leadership(core, rng, min_members=min_members)
         self.scheduler = Scheduler(core, self.leadership, saved_runs)
-        self._saved_maps = SavedMaps(core)
 
     @property
     def due(self) -> float:
@@ -78,7 +75,6 @@ class Coordination:
         """Learn of changes to the view, without acting on them."""
         self.leadership.handle_events(changes)
         self.scheduler.handle_events(changes)
-        self._saved_maps.handle_events(changes)
         self.owners.handle_events(changes)
 
     def step(
@@ -101,5 +97,4 @@ class Coordination:
         leader_changes, election_effects = self.leadership.step()
         effects += election_effects
         effects += self.scheduler.step(have_leaders_changed=bool(leader_changes))
-        effects += self._saved_maps.publish()
         return leader_changes, effects

@@ -89,16 +89,6 @@ class GossipAdminServiceStub(object):
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.BroadcastRequest.SerializeToString,
                 response_deserializer=gossiper_dot_v1_dot_admin__pb2.BroadcastResponse.FromString,
                 _registered_method=True)
-        self.ListMaps = channel.unary_unary(
-                '/gossiper.v1.GossipAdminService/ListMaps',
-                request_serializer=gossiper_dot_v1_dot_admin__pb2.ListMapsRequest.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_admin__pb2.ListMapsResponse.FromString,
-                _registered_method=True)
-        self.CallMap = channel.unary_unary(
-                '/gossiper.v1.GossipAdminService/CallMap',
-                request_serializer=gossiper_dot_v1_dot_admin__pb2.CallMapRequest.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_admin__pb2.CallMapResponse.FromString,
-                _registered_method=True)
 
 
 class GossipAdminServiceServicer(object):
@@ -184,20 +174,6 @@ class GossipAdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ListMaps(self, request, context):
-        """Lists the shared maps that live members have open.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def CallMap(self, request, context):
-        """Reads or writes a shared map on a live member that has it. The status is NOT_FOUND for an unknown map or key.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_GossipAdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -255,16 +231,6 @@ def add_GossipAdminServiceServicer_to_server(servicer, server):
                     servicer.Broadcast,
                     request_deserializer=gossiper_dot_v1_dot_admin__pb2.BroadcastRequest.FromString,
                     response_serializer=gossiper_dot_v1_dot_admin__pb2.BroadcastResponse.SerializeToString,
-            ),
-            'ListMaps': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListMaps,
-                    request_deserializer=gossiper_dot_v1_dot_admin__pb2.ListMapsRequest.FromString,
-                    response_serializer=gossiper_dot_v1_dot_admin__pb2.ListMapsResponse.SerializeToString,
-            ),
-            'CallMap': grpc.unary_unary_rpc_method_handler(
-                    servicer.CallMap,
-                    request_deserializer=gossiper_dot_v1_dot_admin__pb2.CallMapRequest.FromString,
-                    response_serializer=gossiper_dot_v1_dot_admin__pb2.CallMapResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -564,60 +530,6 @@ class GossipAdminService(object):
             '/gossiper.v1.GossipAdminService/Broadcast',
             gossiper_dot_v1_dot_admin__pb2.BroadcastRequest.SerializeToString,
             gossiper_dot_v1_dot_admin__pb2.BroadcastResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ListMaps(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/gossiper.v1.GossipAdminService/ListMaps',
-            gossiper_dot_v1_dot_admin__pb2.ListMapsRequest.SerializeToString,
-            gossiper_dot_v1_dot_admin__pb2.ListMapsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def CallMap(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/gossiper.v1.GossipAdminService/CallMap',
-            gossiper_dot_v1_dot_admin__pb2.CallMapRequest.SerializeToString,
-            gossiper_dot_v1_dot_admin__pb2.CallMapResponse.FromString,
             options,
             channel_credentials,
             insecure,

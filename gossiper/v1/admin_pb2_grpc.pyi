@@ -58,10 +58,6 @@ class GossipAdminServiceStub:
     """Reloads all seed files and DNS names."""
     Broadcast: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BroadcastRequest, _admin_pb2.BroadcastResponse]
     """Sends a user event to the application on every node."""
-    ListMaps: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListMapsRequest, _admin_pb2.ListMapsResponse]
-    """Lists the shared maps that live members have open."""
-    CallMap: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CallMapRequest, _admin_pb2.CallMapResponse]
-    """Reads or writes a shared map on a live member that has it. The status is NOT_FOUND for an unknown map or key."""
 
 @_typing.type_check_only
 class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
@@ -93,10 +89,6 @@ class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
     """Reloads all seed files and DNS names."""
     Broadcast: _aio.UnaryUnaryMultiCallable[_admin_pb2.BroadcastRequest, _admin_pb2.BroadcastResponse]  # type: ignore[assignment]
     """Sends a user event to the application on every node."""
-    ListMaps: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListMapsRequest, _admin_pb2.ListMapsResponse]  # type: ignore[assignment]
-    """Lists the shared maps that live members have open."""
-    CallMap: _aio.UnaryUnaryMultiCallable[_admin_pb2.CallMapRequest, _admin_pb2.CallMapResponse]  # type: ignore[assignment]
-    """Reads or writes a shared map on a live member that has it. The status is NOT_FOUND for an unknown map or key."""
 
 class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -191,21 +183,5 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.BroadcastResponse, _abc.Awaitable[_admin_pb2.BroadcastResponse]]:
         """Sends a user event to the application on every node."""
-
-    @_abc_1.abstractmethod
-    def ListMaps(
-        self,
-        request: _admin_pb2.ListMapsRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.ListMapsResponse, _abc.Awaitable[_admin_pb2.ListMapsResponse]]:
-        """Lists the shared maps that live members have open."""
-
-    @_abc_1.abstractmethod
-    def CallMap(
-        self,
-        request: _admin_pb2.CallMapRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.CallMapResponse, _abc.Awaitable[_admin_pb2.CallMapResponse]]:
-        """Reads or writes a shared map on a live member that has it. The status is NOT_FOUND for an unknown map or key."""
 
 def add_GossipAdminServiceServicer_to_server(servicer: GossipAdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

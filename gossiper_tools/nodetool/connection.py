@@ -13,7 +13,7 @@ from typing import Any, Final, NoReturn, Protocol, Self, TypeVar
 import grpc
 
 from antientropy.v1 import admin_pb2 as repair_pb2
-from antientropy.v1.admin_pb2_grpc import RepairAdminServiceStub, RingAdminServiceStub
+from antientropy.v1.admin_pb2_grpc import MapAdminServiceStub, RepairAdminServiceStub, RingAdminServiceStub
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1.admin_pb2_grpc import GossipAdminServiceStub
 from gossiper_tools.nodetool.errors import (
@@ -59,7 +59,7 @@ class NodeClient:
     def __init__(
         self, host: str, port: int, timeout_seconds: float, security: SecuritySettings, cluster: str | None = None
     ) -> None:
-        self._cluster = cluster
+        self._security, self._cluster = security, cluster
         self.address = f"[{host}]:{port}" if ":" in host else f"{host or '127.0.0.1'}:{port}"
         self.timeout_seconds = timeout_seconds
         options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", RESPONSE_BYTES_MAX)]
@@ -73,6 +73,11 @@ class NodeClient:
 
     def __exit__(self, *_exc: object) -> None:
         self._channel.close()
+
+    def connect_to_peer(self, endpoint: str, cluster: str) -> NodeClient:
+        """Return a client with the same credentials and timeout for another member of ``cluster``."""
+        host, _, port = endpoint.rpartition(":")
+        return NodeClient(host.strip("[]"), int(port), self.timeout_seconds, self._security, cluster)
 
     def query(self, method: str, **fields: Any) -> Any:
         """Return the response of a read-only ``GossipAdminService`` method, such as ``GetNodeInfo``.
@@ -103,6 +108,10 @@ class NodeClient:
     def call_ring(self, method: str, wait_seconds: float = 0.0, **fields: Any) -> Any:
         """Call a ``RingAdminService`` method, which only the nodes of a sharded cluster have."""
         return self._call(self._ring, _RING_SERVICE, method, wait_seconds, fields)
+
+    def call_map(self, method: str, **fields: Any) -> Any:
+        """Call a ``MapAdminService`` method, which only the members with a shared map have."""
+        return self._call(MapAdminServiceStub(self._channel), "shared maps", method, 0.0, fields)
 
     def describe_ring(self, keyspace: str = "") -> repair_pb2.DescribeRingResponse | None:
         """Return the node's view of the partitions, or None if its cluster is not sharded."""

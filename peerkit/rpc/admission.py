@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import re
 import ssl
 import time
 import traceback
@@ -31,8 +32,9 @@ from peerkit.tls.identity import NODE, OPERATOR
 GOSSIP_ADMIN: Final = "gossiper.v1.GossipAdminService"
 REPAIR_ADMIN: Final = "antientropy.v1.RepairAdminService"
 RING_ADMIN: Final = "antientropy.v1.RingAdminService"
-#: The services that ``nodetool`` uses, and the roles that may call them on any server.
-ADMIN_SERVICES: Final = (GOSSIP_ADMIN, REPAIR_ADMIN, RING_ADMIN)
+#: The services that ``nodetool`` uses, and the roles that may call them on any server. The package is part of the
+#: pattern, so that operators gain no access to an application's service with a similar name.
+_ADMIN_SERVICE_PATTERN: Final = re.compile(r"/(gossiper|antientropy)\.v1\.[A-Za-z]+AdminService")
 _ADMIN_ROLES: Final = (NODE, OPERATOR)
 #: The maximum number of cached handlers. A lazy service accepts any method name, so a caller could fill the memory.
 _METHOD_CACHE_SIZE: Final = 256
@@ -219,7 +221,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
     Args:
         calls_max: The maximum number of concurrent calls per service, so that one service cannot starve the others.
         tls: The credentials, or None for a plaintext server, which rejects all calls over TLS.
-        roles: The roles that may call the services other than ``ADMIN_SERVICES``.
+        roles: The roles that may call the services other than those for ``nodetool``.
         on_malformed: A callback for counting requests that are rejected because they cannot be read or parsed.
     """
 
@@ -291,7 +293,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         return self._make_handler(service, method, handle_call)
 
     def _make_handler(self, service: str, method: Any, behavior: _Behavior) -> Any:
-        authorizer = self._admin_authorizer if service.removeprefix("/") in ADMIN_SERVICES else self._authorizer
+        authorizer = self._admin_authorizer if _ADMIN_SERVICE_PATTERN.fullmatch(service) else self._authorizer
         if authorizer is not None:
             behavior = authorizer.wrap(behavior)
         # gRPC would read a unary request before the caller is admitted, and would not report an empty call.

@@ -73,7 +73,7 @@ class Programs:
         }
 
     def port(self) -> int:
-        """Reserve a port that is not a seed. A web server there would look like a stalled member that has a map."""
+        """Reserve a port that is not a seed. A web server there would look like a stalled member."""
         port = self._reserve_port()
         while port in self._seed_ports:
             port = self._reserve_port()

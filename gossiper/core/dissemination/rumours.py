@@ -138,19 +138,10 @@ class _Entry:
 class RumourQueue:
     """Queues, batches and repeats rumours. Call ``step`` after every event, and at the monotonic time ``due``."""
 
-    def __init__(
-        self,
-        state: ClusterState,
-        health: LocalHealth,
-        rng: Random,
-        *,
-        quiet_keys: Iterable[str],
-        quiet_prefixes: tuple[str, ...],
-    ) -> None:
+    def __init__(self, state: ClusterState, health: LocalHealth, rng: Random, *, quiet_keys: Iterable[str]) -> None:
         self.due = math.inf
         self._state, self._health, self._rng = state, health, rng
         self._quiet_keys = QUIET_KEYS | set(quiet_keys)
-        self._quiet_prefixes = quiet_prefixes
         self._entries: dict[_Subject, _Entry] = {}
         self._unacknowledged: set[_Subject] = set()
         """The entries of the local application that no peer has acknowledged."""
@@ -289,7 +280,7 @@ class RumourQueue:
         if not URGENT_KEYS.isdisjoint(change.keys):
             return _Entry(is_urgent=True)
         is_local = change.endpoint == self._state.endpoint
-        is_quiet = all(key in self._quiet_keys or key.startswith(self._quiet_prefixes) for key in change.keys)
+        is_quiet = self._quiet_keys.issuperset(change.keys)
         if is_local and not is_quiet:
             # The delta starts where the last rumour ended, and so includes the quiet changes since then.
             base_version = min(self._pushed_version, change.old.states_version)
