@@ -47,6 +47,7 @@ from gossiper import (
     GossipError,
     JoinError,
     LifecycleError,
+    Liveness,
     NotRunningError,
     PublishError,
     Status,
@@ -161,6 +162,7 @@ class MapReplicator:
         # This precedes the task, so that the member is not ready for a moment before the copy.
         withheld = self.on_stop.enter_context(ExitStack())
         report_progress = withheld.enter_context(self._gossiper.withhold_readiness(f"copying the map {self._name}"))
+        report_progress()  # Otherwise the time for loading a large file would count as a stall.
         _spawn(self._tasks, self._catch_up(report_progress, withheld.close))
         _spawn(self._tasks, self._run_rounds())
 
@@ -193,8 +195,8 @@ class MapReplicator:
     async def _call(self, peer: str, operation: str, *arguments: object, seconds: float = _CALL_SECONDS) -> Any:
         return await self._gossiper.call(peer, f"map/{self._name}/{operation}", *arguments, timeout_seconds=seconds)
 
-    def _find_holders(self, *, alive: bool) -> dict[str, _Holder]:
-        """Return the other holders that are alive, or those that are not, by endpoint."""
+    def _find_holders(self, *, alive: bool | None = None) -> dict[str, _Holder]:
+        """Return the other holders by endpoint. ``alive`` filters them as in ``members()``."""
         holders = {}
         for view in self._gossiper.members(alive=alive):
             fields = _ANNOUNCEMENT_PATTERN.fullmatch(view.metadata.get(self._open_key, ""))
@@ -372,7 +374,7 @@ class MapReplicator:
         """Provide a function that reports progress, and warn when the member's start no longer waits for the copy."""
         sources = ", ".join(list(self._find_holders(alive=True))[:_NAMED_PEERS_MAX])
         warn = partial(self._warn_of_lag, f"this member is not ready until it has finished copying it from {sources}")
-        deadline = self.loop.time() + _START_SECONDS
+        deadline = self.loop.time() + _START_SECONDS - self._gossiper.info().uptime_seconds
         timer = self.loop.call_later(_STALL_SECONDS, warn)
 
         def on_progress() -> None:
@@ -388,39 +390,38 @@ class MapReplicator:
 
     async def _try_to_copy(self, seconds: float, on_progress: Callable[[], None]) -> bool:
         """Pull from the live holders that reply within ``seconds``, and return whether rules 4 and 5 are satisfied."""
-        holders = self._find_holders(alive=True)
+        holders = self._find_holders()
+        # A holder that has just started is not known to be alive yet, but may have the only file.
+        peers = [peer for peer, holder in holders.items() if holder.view.liveness is not Liveness.DOWN]
         # Asking them concurrently makes all silent peers cost one timeout. The pulls then fetch each row only once.
-        replies = await asyncio.gather(
-            *(self._describe_peer(peer, seconds) for peer in holders), return_exceptions=True
-        )
-        failed: list[_Holder] = []
+        replies = await asyncio.gather(*(self._describe_peer(peer, seconds) for peer in peers), return_exceptions=True)
+        missed = holders.copy()
         has_full_copy = False
-        for peer, reply in zip(holders, replies, strict=True):
+        for peer, reply in zip(peers, replies, strict=True):
             if isinstance(reply, UnknownHandlerError):
-                continue  # It does not have the map open.
+                del missed[peer]  # It does not have the map open.
+                continue
             try:
                 if isinstance(reply, BaseException):
                     raise reply
                 await self._pull(peer, reply, on_progress)
+                del missed[peer]
                 has_full_copy |= reply.has_caught_up
             except (CallError, PeerMessageError) as error:
                 self._count("repairs", outcome="failed")
                 self._log_limiter.log(logger, logging.INFO, peer, "map %s: cannot copy: %s", self._name, error)
-                failed.append(holders[peer])
         await self._sync_file()
+        failed = [holder for holder in missed.values() if holder.view.alive]
         if has_full_copy:
             return all(holder.weight <= self.table.weight for holder in failed)
-        if not failed:
-            self._check_absent_holders()
-        return not failed
-
-    def _check_absent_holders(self) -> None:
-        """Warn if a holder that is down may have writes that this member lacks."""
-        for peer, holder in self._find_holders(alive=False).items():
-            # A holder that has stopped in order has published its final weight, so a reload causes no warning.
+        if failed:
+            return False
+        for peer, holder in missed.items():
+            # A holder that has announced its stop has published its final weight, so a reload causes no warning.
             has_stopped = holder.view.status in {Status.SHUTDOWN, *GONE_STATUSES}
             if not has_stopped or holder.weight > self.table.weight:
                 self._warn_of_lag(f"{peer} is down, and may have other writes")
+        return True
 
     def _warn_of_lag(self, cause: str) -> None:
         if not self._has_warned_of_lag:

@@ -13,7 +13,7 @@ import pytest
 from kv_nodes import InProcessNodes
 from tls_peers import SecretWorld, World, add_port, make_settings, ping_as
 
-from antientropy import MemoryRowStore, RepairAdmin, ShardedNode
+from antientropy import AsyncSharedMap, MemoryRowStore, RepairAdmin, ShardedNode
 from antientropy.v1 import admin_pb2 as repair_pb2
 from antientropy.v1 import repair_pb2 as peer_pb2
 from gossiper import AsyncGossiper, GossipConfig
@@ -70,7 +70,7 @@ async def test_admin_services_on_an_application_server_require_an_operator(world
         server = grpc.aio.server() if is_plain_server else new_server(calls_max=100, tls=tls, roles=roles)
         GossipAdmin(node.gossiper).register(server)
         RepairAdmin(node.repair_service).register(server)
-        methods = [method for method in ADMIN_METHODS if "RingAdmin" not in method]
+        methods = [method for method in ADMIN_METHODS if "GossipAdmin" in method or "RepairAdmin" in method]
         tls_port = add_port(server, tls)
         plaintext_port = await listen(server, "127.0.0.1:0", None)
         local_port = server.add_secure_port("127.0.0.1:0", grpc.local_server_credentials())
@@ -92,7 +92,9 @@ async def test_every_method_on_the_port_of_a_member_admits_exactly_its_roles(wor
     service = grpc.method_handlers_generic_handler(name, {"Echo": grpc.unary_unary_rpc_method_handler(echo)})
     member = make_member(world)
     member.add_service(lambda server: server.add_generic_rpc_handlers([service]))
-    admin_methods = ADMIN_METHODS if is_sharded else list_methods(gossip_pb2)
+    AsyncSharedMap(member, "flags")
+    map_methods = [method for method in ADMIN_METHODS if "MapAdmin" in method]
+    admin_methods = ADMIN_METHODS if is_sharded else [*list_methods(gossip_pb2), *map_methods]
     peer_methods = [f"/{name}/Echo", *list_methods(protocol_pb2, calls_pb2, *([peer_pb2] if is_sharded else []))]
     rejections = {"PERMISSION_DENIED", "UNAUTHENTICATED", "UNIMPLEMENTED", "UNAVAILABLE"}
     async with ShardedNode(member, MemoryRowStore(), replication_factor=1) if is_sharded else member:

@@ -2,7 +2,8 @@
 
 The oracle uses only the public API, and knows nothing of versions. Every write has a unique value, and *supersedes*
 all writes to its key that its worker has read or made before. A worker that knows a write must never again show one
-that it supersedes, and in the end, neither must anybody if that write was saved.
+that it supersedes, and in the end, neither must anybody if that write was saved. A worker that
+starts in a healthy cluster must know, once it is ready, all that the running workers knew.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from random import Random
 from typing import Final
 
 from antientropy import AsyncSharedMap, MapError
-from gossiper import AsyncGossiper, DeliveryError, JoinError
+from gossiper import AsyncGossiper, DeliveryError
 from gossiper.testing import MemoryCluster
 from tests.simulation.violation import Violation
 
@@ -74,10 +75,8 @@ class MapSimulation:
         self._keys = [f"key {number}" for number in range(random.choice([1, 3, 8]))]
         self._workers: dict[str, Worker] = {}
         self._history: list[Write] = []
-        self._has_anchor = False
-        """Whether every running worker must have the anchor."""
-        self._has_witness = any(machine.path for machine in machines) and random.random() < 0.5
-        """Whether a seed without the map keeps running, so that the cluster never forgets the saved anchor."""
+        self._has_witness = random.random() < 0.5
+        """Whether a seed without the map keeps running."""
         seeds = (*self.machines, _WITNESS) if self._has_witness else tuple(self.machines)
         self._cluster = MemoryCluster(seed=seed, seeds=seeds)
 
@@ -91,16 +90,14 @@ class MapSimulation:
         random, clock = self._random, asyncio.get_running_loop().time
         faults = [self._crash, self._crash_all, self._stop, self._partition, self._cut_link, self._pause]
         faults += [self._step_clock, self._crash_before_push]
-        actions = (
-            [self._write] * 8 + [self._start_some] * 3 + [self._heal] + random.sample(faults, random.randint(2, 8))
-        )
+        actions = [self._write] * 8 + [self._start_some] * 3 + [self._heal, self._join_healthy_cluster]
+        actions += random.sample(faults, random.randint(2, 8))
         async with self._cluster:
             if self._has_witness:
                 await self._cluster.start_node(_WITNESS)
             await self._start_all()
             await self._write(_ANCHOR)
             await self._converge()
-            self._has_anchor = True
             old_machine = self._copy_directory()
             end = clock() + seconds
             while clock() < end:
@@ -123,8 +120,6 @@ class MapSimulation:
 
     def _read(self, worker: Worker) -> None:
         entries = worker.map.copy()
-        if self._has_anchor and _ANCHOR not in entries:
-            raise Violation("empty_map", f"{worker.member.endpoint} serves {entries} while its peers have more")
         for key in {_ANCHOR, *self._keys, *entries}:
             known = {write for write in worker.known if write.key == key}
             superseded = set().union(*(write.superseded for write in known))
@@ -172,7 +167,16 @@ class MapSimulation:
         known = {write for write in worker.known if write.key == key}
         write = Write(key, is_deletion, frozenset(known.union(*(write.superseded for write in known))))
         self._history.append(write)
-        await (worker.map.delete(key) if is_deletion else worker.map.set(key, len(self._history) - 1))
+        path = worker.machine.path
+        may_reject = not worker.member.has_joined and (path is None or not (path / "flags.sqlite3").exists())
+        try:
+            await (worker.map.delete(key) if is_deletion else worker.map.set(key, len(self._history) - 1))
+        except MapError as error:
+            if not may_reject:
+                raise Violation("rejected_write", f"{worker.member.endpoint}: {error}") from error
+            self._history.pop()
+            self.counts["write before the join"] += 1
+            return
         worker.known.add(write)
         if worker.machine.path is not None:
             worker.machine.saved.add(write)
@@ -187,18 +191,31 @@ class MapSimulation:
         def create_map(member: AsyncGossiper) -> None:
             maps.append(AsyncSharedMap(member, "flags", path=machine.path, clock=read_clock))
 
+        member = await self._cluster.start_node(endpoint, setup=create_map, wait=False)
+        self._workers[endpoint] = Worker(machine, member, maps[0], set(machine.saved))
+
+    async def _wait_until_ready(self) -> None:
+        def list_reasons() -> list[str]:
+            return [worker.member.not_ready_reason() for worker in self._workers.values()]
+
         try:
-            member = await self._cluster.start_node(endpoint, setup=create_map)  # It keeps the endpoint's identity.
-        except JoinError:
+            await self._cluster.wait_until(lambda: not any(list_reasons()), 2 * _SETTLE_SECONDS)
+        except TimeoutError:
+            raise Violation("no_start", f"workers are not ready on a healthy network: {list_reasons()}") from None
+
+    async def _join_healthy_cluster(self) -> None:
+        idle = sorted(self.machines.keys() - self._workers.keys())
+        if not idle:
             return
-        except MapError as error:
-            self.counts[f"start failed: {error.reason}"] += 1
-            return
-        (shared,) = maps
-        # Once all members have died, one without a directory cannot know what the others have saved.
-        if not self._workers and not self._has_witness and machine.path is None and _ANCHOR not in shared:
-            self._has_anchor = False
-        self._workers[endpoint] = Worker(machine, member, shared, set(machine.saved))
+        await self._heal()
+        await self._wait_until_ready()
+        await self._cluster.converged(timeout_seconds=2 * _SETTLE_SECONDS)
+        known = set().union(*(worker.known for worker in self._workers.values()))
+        endpoint = self._random.choice(idle)
+        await self._start(endpoint)
+        await self._wait_until_ready()
+        self._workers[endpoint].known |= known
+        self._read(self._workers[endpoint])
 
     async def _start_some(self) -> None:
         idle = sorted(self.machines.keys() - self._workers.keys())
@@ -206,12 +223,10 @@ class MapSimulation:
 
     async def _start_all(self) -> None:
         """Start one worker on each machine that has none, so that their number may have shrunk."""
-        for _ in range(3):
-            for endpoint, machine in sorted(self.machines.items(), key=lambda item: item[1].path is None):
-                if all(worker.machine is not machine for worker in self._workers.values()):
-                    await self._start(endpoint)
-        if len({worker.machine for worker in self._workers.values()}) < len(set(self.machines.values())):
-            raise Violation("no_start", f"only {sorted(self._workers)} have started on a healthy network")
+        for endpoint, machine in self.machines.items():
+            if all(worker.machine is not machine for worker in self._workers.values()):
+                await self._start(endpoint)
+        await self._wait_until_ready()
 
     def _copy_directory(self) -> Machine:
         """Return a machine that stays off with a copy of a directory, and returns at the end."""

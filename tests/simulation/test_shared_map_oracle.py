@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -25,8 +26,7 @@ def save_no_tombstones(file: MapFile, rows: Any) -> None:
 
 DEFECTS = {
     "no repair": (MapReplicator, "_repair", do_nothing),
-    "no copy at the start": (MapReplicator, "_join", do_nothing),
-    "no record of saved maps": (MapReplicator, "_is_saved", lambda _: False),
+    "no copy at the start": (MapReplicator, "_try_to_copy", AsyncMock(return_value=True)),
     "no saved tombstones": (MapFile, "save", save_no_tombstones),
     "the last row to arrive wins": (Row, "wins_over", lambda *_: True),
 }

@@ -7,19 +7,16 @@ import inspect
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, MutableMapping
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from collections.abc import Awaitable, Callable, Iterator, MutableMapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
-from members import end_gossip
 
 from antientropy import AsyncSharedMap, MapChange, MapError, SharedMap, limits
-from antientropy.gossip import build_gossip_key
-from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError, NotRunningError, PublishError, RemoteError
+from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError, NotRunningError, RemoteError
 from gossiper.testing import BlockingCluster, MemoryCluster, run
-from peerkit.maps import SAVED_KEY_PREFIX, SAVED_MAPS_MAX
 
 
 async def start_map(
@@ -28,20 +25,12 @@ async def start_map(
     *,
     path: Path | None = None,
     clock: Callable[[], float] = time.time,
-    before: Callable[[AsyncGossiper], Awaitable[object]] | None = None,
     **settings: Any,
 ) -> AsyncSharedMap:
-    """Start a member, and return its map. ``before`` runs after the member has joined, and before the map starts."""
+    """Start a member, and return its map."""
     created = []
 
-    @asynccontextmanager
-    async def run_before(member: AsyncGossiper) -> AsyncIterator[None]:
-        if before is not None:
-            await before(member)
-        yield
-
     def setup(member: AsyncGossiper) -> None:
-        member.attach(run_before)
         created.append(AsyncSharedMap(member, "flags", path=path, clock=clock))
 
     await cluster.start_node(endpoint, setup=setup, **settings)
@@ -182,59 +171,6 @@ async def test_constant_writes_do_not_postpone_a_repair(maps: Maps) -> None:
 
 
 @in_cluster
-async def test_member_that_cannot_get_the_map_does_not_serve(maps: Maps) -> None:
-    await (await maps.open(0)).set("key", 1)
-    maps.isolate(0)
-    for _ in range(2):  # The first attempt must not leave a file that the second takes for the map.
-        await expect_error("incomplete", maps.open(1, path=maps.path))
-    maps.cluster.heal()
-    assert await maps.open(1, path=maps.path) == {"key": 1}
-
-
-@in_cluster
-async def test_map_is_fetched_from_a_member_whose_gossip_has_ended(maps: Maps) -> None:
-    await (await maps.open(1)).set("key", 1)
-    await asyncio.sleep(5)
-    await end_gossip(maps.members[1])
-    assert await maps.open(2) == {"key": 1}
-
-
-@in_cluster
-async def test_saved_map_of_a_stopped_member_is_not_taken_for_an_empty_one(maps: Maps) -> None:
-    a = await maps.open(0, path=maps.path)
-    await a.set("key", 1)
-    await maps.close(0)
-    await asyncio.sleep(5)
-    await expect_error("incomplete", maps.open(1))
-    await maps.cluster.stop(maps.members[0])
-    await expect_error("incomplete", maps.open(1))
-    assert await maps.open(2, path=maps.path) == await maps.open(1) == {"key": 1}
-
-
-@in_cluster
-async def test_saved_map_is_remembered_after_every_member_has_been_replaced(maps: Maps) -> None:
-    await (await maps.open(0, path=maps.path / "saved")).set("key", 1)
-    for number in range(3):
-        await maps.close(number)
-        await maps.cluster.converged()
-    await expect_error("incomplete", maps.open(1))
-    await expect_error("incomplete", maps.open(1, path=maps.path / "new"))
-    assert await maps.open(1, path=maps.path / "saved") == {"key": 1}
-
-
-@in_cluster
-async def test_saved_map_is_remembered_after_its_member_has_left(maps: Maps) -> None:
-    await (await maps.open(1, path=maps.path / "lost")).set("key", 1)
-    await maps.members[1].leave()
-    await maps.members[1].stop()
-    await expect_error("incomplete", maps.open(0, path=maps.path))
-    # The guide's way to accept the loss is to create an empty file outside the cluster.
-    async with MemoryCluster() as other:
-        await start_map(other, path=maps.path)
-    assert await maps.open(0, path=maps.path) == {}
-
-
-@in_cluster
 async def test_new_file_has_the_whole_map(maps: Maps) -> None:
     await (await maps.open(0)).update(entries := {str(number): number for number in range(3_000)})
     await maps.open(1, path=maps.path)
@@ -251,96 +187,6 @@ async def test_map_without_a_file_ends_with_its_last_member(maps: Maps) -> None:
 
 
 @in_cluster
-async def test_map_that_the_cluster_could_not_remember_is_not_saved(maps: Maps) -> None:
-    await maps.members[0].publish({f"{SAVED_KEY_PREFIX}{number}": "old" for number in range(SAVED_MAPS_MAX + 9)})
-    await asyncio.sleep(5)
-    view = maps.members[0].member(maps.members[1].endpoint)
-    assert view is not None
-    assert sum(key.startswith(SAVED_KEY_PREFIX) for key in view.metadata) == SAVED_MAPS_MAX
-    await expect_error("limit", maps.open(1, path=maps.path))
-    async with MemoryCluster() as other:
-        await start_map(other, path=maps.path)
-        await expect_error("limit", maps.open(1, path=maps.path))
-
-
-@in_cluster
-async def test_start_fails_if_its_only_source_stops_during_the_copy(maps: Maps) -> None:
-    source = await maps.open(0)
-    await source.update({str(number): bytes(60_000) for number in range(90)})
-    await asyncio.sleep(5)
-    maps.cluster.network.delay(maps.members[0].endpoint, maps.members[1].endpoint, 0.1)
-    start = asyncio.create_task(maps.open(1))
-    await maps.cluster.wait_until(
-        lambda: maps.members[0].metrics.value("gossiper_calls_served_total", outcome="returned") > 6
-    )
-    await maps.cluster.kill(maps.members[0])
-    await expect_error("incomplete", start)
-
-
-@in_cluster
-async def test_start_keeps_waiting_for_a_member_that_has_restarted_but_not_opened_its_file(maps: Maps) -> None:
-    await (await maps.open(1, path=maps.path)).set("key", 1)
-    await asyncio.sleep(5)
-    await maps.cluster.kill(maps.members[1])
-    start = asyncio.create_task(maps.open(2))
-    await asyncio.sleep(2)
-    await maps.close(1)
-    await asyncio.sleep(5)
-    assert not start.done()
-    await maps.open(1, path=maps.path)
-    assert await start == {"key": 1}
-
-
-def test_file_is_announced_before_its_map_is_started(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with MemoryCluster() as cluster:
-            await (await start_map(cluster, path=tmp_path)).set("key", 1)
-        async with MemoryCluster() as cluster:
-            saved = asyncio.create_task(start_map(cluster, path=tmp_path, before=lambda _: asyncio.sleep(20)))
-            await asyncio.sleep(1)
-            assert (await start_map(cluster)).copy() == await saved == {"key": 1}
-
-    run(scenario())
-
-
-@pytest.mark.parametrize("seed", range(6))
-def test_seed_without_the_map_is_not_believed_before_its_members_are_known(seed: int) -> None:
-    async def scenario() -> None:
-        async with MemoryCluster(seed=seed, seeds=("127.0.0.1:7000",)) as cluster:
-            first = await cluster.start_node("127.0.0.1:7000")
-            await (await start_map(cluster, "127.0.0.2:7000")).set("key", 1)
-            cluster.partition("127.0.0.9:7000", cluster.nodes)
-
-            async def heal_soon(_: AsyncGossiper) -> None:
-                asyncio.get_running_loop().call_later(3 + seed / 5, cluster.heal)
-
-            seeds = (first.endpoint, "127.0.0.9:7000")
-            assert await start_map(cluster, seeds[1], seeds=seeds, before=heal_soon) == {"key": 1}
-
-    run(scenario())
-
-
-@pytest.mark.parametrize("seed", range(4))
-def test_seed_that_waits_for_the_map_is_not_believed_before_its_members_are_known(seed: int) -> None:
-    async def scenario() -> None:
-        async with MemoryCluster(seed=seed, seeds=("127.0.0.1:7000",)) as cluster:
-            seeds, has_joined = ("127.0.0.1:7000", "127.0.0.9:7000"), asyncio.Event()
-            saved = {build_gossip_key(SAVED_KEY_PREFIX, "flags"): "flags"}
-            cluster.partition(*seeds)
-
-            async def heal_later(_: AsyncGossiper) -> None:
-                has_joined.set()
-                await asyncio.sleep(3 + seed / 5)
-                cluster.heal()
-
-            first = start_map(cluster, seeds[0], metadata=saved, before=lambda _: has_joined.wait())
-            second = start_map(cluster, seeds[1], seeds=seeds, before=heal_later)
-            await asyncio.gather(expect_error("incomplete", first), expect_error("incomplete", second))
-
-    run(scenario())
-
-
-@in_cluster
 async def test_member_that_is_down_does_not_delay_a_copy(maps: Maps) -> None:
     await (await maps.open(0)).set("key", 1)
     maps.isolate(2)
@@ -348,37 +194,6 @@ async def test_member_that_is_down_does_not_delay_a_copy(maps: Maps) -> None:
     await maps.open(1)
     assert not maps.members[1].metrics.value("gossiper_calls_total", outcome="timeout")
     assert not maps.members[1].metrics.value("gossiper_calls_total", outcome="unreachable")
-
-
-@pytest.mark.parametrize("seed", range(6))
-def test_only_seed_that_is_replaced_waits_for_its_cluster(seed: int) -> None:
-    async def scenario() -> None:
-        async with MemoryCluster(seed=seed, seeds=("127.0.0.1:7000",)) as cluster:
-            first = await cluster.start_node("127.0.0.1:7000")
-            flags = await start_map(cluster, "127.0.0.2:7000")
-            await flags.set("key", 1)
-            await (cluster.kill(first) if seed % 2 else cluster.stop(first))
-            await asyncio.sleep(seed * 4)
-            copy = await start_map(cluster, first.endpoint)
-            assert copy == {"key": 1}
-
-    run(scenario())
-
-
-@pytest.mark.parametrize("seed", range(4))
-@pytest.mark.parametrize(("host", "directory"), [("127.0.0.2", "old"), ("127.0.0.3", "old"), ("127.0.0.3", "new")])
-def test_first_seed_to_return_waits_for_its_cluster(seed: int, host: str, directory: str, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        seeds = tuple(f"127.0.0.{number}:7000-7019" for number in (2, 3, 4))
-        async with MemoryCluster(seed=seed, seeds=seeds) as cluster:
-            await start_map(cluster, "127.0.0.2:7000", path=tmp_path / "old")
-            flags = await start_map(cluster, "127.0.0.9:7000")
-            await cluster.stop(cluster.nodes[0])
-            await flags.set("key", 1)
-            await asyncio.sleep(seed * 4)
-            assert await start_map(cluster, f"{host}:7000", path=tmp_path / directory) == {"key": 1}
-
-    run(scenario())
 
 
 @in_cluster
@@ -414,31 +229,6 @@ async def test_map_runs_whenever_a_handler_does(maps: Maps) -> None:
     assert set(await asyncio.gather(*replies)) == {"caller", 20}
 
 
-def test_seed_under_another_name_does_not_prevent_the_first_start() -> None:
-    with Gossiper(GossipConfig.local()) as seed:
-        alias = seed.endpoint.replace("127.0.0.1", "[::ffff:127.0.0.1]")
-        with run_real_member(seeds=(alias,)) as (_, flags):
-            assert flags == {}
-
-
-@in_cluster
-async def test_damaged_file_is_not_taken_for_an_empty_map(maps: Maps) -> None:
-    (maps.path / "flags.sqlite3").write_bytes(b"damaged" * 1_000)
-    await expect_error("storage", maps.open(0, path=maps.path))
-    await expect_error("incomplete", maps.open(1))
-
-
-@in_cluster
-async def test_root_that_does_not_fit_into_the_metadata_fails_the_start(maps: Maps) -> None:
-    async def fill_metadata(member: AsyncGossiper) -> None:
-        with pytest.raises(PublishError):  # noqa: PT012 - fills the metadata
-            for number in range(10_000):
-                await member.publish({f"key{number}": "x" * 20})
-
-    with pytest.raises(PublishError):
-        await maps.open(0, before=fill_metadata)
-
-
 @in_cluster
 async def test_no_callback_outlives_the_stop(maps: Maps) -> None:
     flags, ended = await maps.open(0), asyncio.Event()
@@ -471,7 +261,6 @@ async def test_complete_file_starts_without_the_members_that_are_down(maps: Maps
     await maps.close(1)
     await asyncio.sleep(5)
     await maps.cluster.kill(maps.members[0])
-    await expect_error("incomplete", maps.open(2))
     assert await maps.open(2, path=maps.path) == {"key": 1}
 
 

@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from example_programs import Programs
 
 from antientropy import SharedMap
+from antientropy.map.replication import MapReplicator
 from gossiper import GossipConfig, Gossiper
+
+
+def run_nodetool(port: str, *arguments: str) -> tuple[int, str]:
+    command = [sys.executable, "-m", "gossiper_tools.nodetool", "-p", port, *arguments]
+    process = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert "Traceback" not in process.stderr
+    return process.returncode, process.stdout.strip()
 
 
 @pytest.mark.slow
@@ -35,12 +46,7 @@ def test_operator_lists_reads_and_writes_entries(tmp_path: Path, eventually: Cal
         )
         programs.start("agent", "-m", "gossiper", "run", *options)
 
-        def nodetool(*arguments: str) -> tuple[int, str]:
-            command = [sys.executable, "-m", "gossiper_tools.nodetool", "-p", port, *arguments]
-            process = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-            assert "Traceback" not in process.stderr
-            return process.returncode, process.stdout.strip()
-
+        nodetool = partial(run_nodetool, port)
         eventually(lambda: nodetool("maps") == (0, "flags"), "the agent has learned of the map")
         assert json.loads(nodetool("maps", "flags", "--output", "json")[1])["keys"] == sorted(flags)
         assert nodetool("setentry", "flags", "color", '["blue"]') == (0, "")
@@ -56,3 +62,37 @@ def test_operator_lists_reads_and_writes_entries(tmp_path: Path, eventually: Cal
         assert nodetool("maps", "missing") == (2, "")
         assert nodetool("setentry", "flags", "color", "blue") == (2, "")
         assert nodetool("setentry", "flags", "k" * 501, "1") == (1, "")
+
+
+def start_worker(stack: ExitStack, *seeds: str) -> tuple[Gossiper, SharedMap]:
+    member = Gossiper(GossipConfig.local(seeds=seeds))
+    SharedMap(member, "other")
+    flags = SharedMap(member, "flags")
+    return stack.enter_context(member), flags
+
+
+@pytest.mark.slow
+def test_request_skips_a_worker_that_is_still_copying(monkeypatch: pytest.MonkeyPatch) -> None:
+    with ExitStack() as stack:
+        source, flags = start_worker(stack)
+        flags["color"] = "blue"
+        monkeypatch.setattr(MapReplicator, "_try_to_copy", AsyncMock(return_value=False))
+        port = start_worker(stack, source.endpoint)[0].endpoint.rpartition(":")[2]
+        assert run_nodetool(port, "getentry", "flags", "color") == (0, '"blue"')
+        assert run_nodetool(port, "getentry", "other", "color") == (2, "")
+
+
+@pytest.mark.slow
+def test_write_that_may_have_run_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    writes = []
+
+    async def hang(_: MapReplicator, entries: object) -> None:
+        writes.append(entries)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(MapReplicator, "write", hang)
+    with ExitStack() as stack:
+        first, _ = start_worker(stack)
+        port = start_worker(stack, first.endpoint)[0].endpoint.rpartition(":")[2]
+        assert run_nodetool(port, "--timeout", "3", "setentry", "flags", "count", "1")[0] != 0
+        assert writes == [{"count": 1}]

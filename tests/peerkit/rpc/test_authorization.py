@@ -153,7 +153,8 @@ def test_each_call_is_checked_once_per_interval_until_it_finishes() -> None:
         service.full_name
         for module in (gossip_admin_pb2, repair_admin_pb2, repair_pb2)
         for service in module.DESCRIPTOR.services_by_name.values()
-    ],
+    ]
+    + ["shop.v1.ShopAdminService", "shop.gossiper.v1.GossipAdminService", "gossiper.v1.GossipAdminService2"],
 )
 async def test_server_admits_an_operator_only_to_the_admin_services(caller: KeyPair, service: str) -> None:
     interceptor = AdmissionInterceptor(1, make_tls(), ["node"], Mock())
@@ -162,7 +163,7 @@ async def test_server_admits_an_operator_only_to_the_admin_services(caller: KeyP
     method = await interceptor.intercept_service(find, details)
     context = make_context(caller)
     context.read, context.peer_identities = AsyncMock(return_value=b"0"), lambda: [b"caller"]
-    if caller is OPERATOR and service.endswith("AdminService"):
+    if caller is OPERATOR and service.endswith("AdminService") and not service.startswith("shop"):
         assert await method.stream_unary(None, context) is context
     else:
         with pytest.raises(grpc.aio.AbortError, match="role"):
