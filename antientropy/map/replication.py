@@ -47,7 +47,6 @@ from gossiper import (
     GossipError,
     JoinError,
     LifecycleError,
-    Liveness,
     NotRunningError,
     PublishError,
     Status,
@@ -392,7 +391,7 @@ class MapReplicator:
         """Pull from the live holders that reply within ``seconds``, and return whether rules 4 and 5 are satisfied."""
         holders = self._find_holders()
         # A holder that has just started is not known to be alive yet, but may have the only file.
-        peers = [peer for peer, holder in holders.items() if holder.view.liveness is not Liveness.DOWN]
+        peers = [peer for peer, holder in holders.items() if holder.view.liveness != "down"]
         # Asking them concurrently makes all silent peers cost one timeout. The pulls then fetch each row only once.
         replies = await asyncio.gather(*(self._describe_peer(peer, seconds) for peer in peers), return_exceptions=True)
         missed = holders.copy()
@@ -416,11 +415,11 @@ class MapReplicator:
             return all(holder.weight <= self.table.weight for holder in failed)
         if failed:
             return False
-        for peer, holder in missed.items():
+        for peer, holder in holders.items():
             # A holder that has announced its stop has published its final weight, so a reload causes no warning.
-            has_stopped = holder.view.status in {Status.SHUTDOWN, *GONE_STATUSES}
-            if not has_stopped or holder.weight > self.table.weight:
-                self._warn_of_lag(f"{peer} is down, and may have other writes")
+            has_vanished = peer in missed and holder.view.status not in {Status.SHUTDOWN, *GONE_STATUSES}
+            if has_vanished or holder.weight > self.table.weight:
+                self._warn_of_lag(f"{peer} may have other writes, but has stopped or is unreachable")
         return True
 
     def _warn_of_lag(self, cause: str) -> None:

@@ -13,7 +13,7 @@ import pytest
 from antientropy import AsyncSharedMap, MapError
 from gossiper import AsyncGossiper
 from gossiper.testing import MemoryCluster, run
-from peerkit.logs import flush_logs
+from peerkit.log_queue import flush_logs
 
 SEED, A, B, C = (f"127.0.0.{number}:7000" for number in range(1, 5))
 #: With ``slow_down``, a copy of these entries takes about a minute.
@@ -186,6 +186,14 @@ async def test_copy_continues_from_another_member_if_its_source_dies(world: Worl
 
 
 @in_world
+async def test_source_that_closes_its_map_before_the_copy_causes_a_warning(world: World) -> None:
+    source = await world.start_source({"key": 1})
+    source.member.remove_handler("map/flags/describe")
+    assert (await world.start(B)).is_ready()
+    assert await world.count_warnings() == 1
+
+
+@in_world
 async def test_member_that_is_down_causes_one_warning_and_no_delay(world: World) -> None:
     await world.cluster.kill((await world.start(A)).member)
     await world.cluster.converged()
@@ -227,7 +235,7 @@ async def test_member_without_the_map_gets_no_calls(world: World) -> None:
 async def test_writes_start_no_rumours(world: World) -> None:
     source = await world.start_source({})
     kinds: list[str] = []
-    world.cluster.network.faults = lambda sent: kinds.append(type(sent.message).__name__)
+    world.cluster.network.faults = lambda sent: kinds.append(sent.method)
     for number in range(10):
         await source.flags.set("key", number)
         await asyncio.sleep(1)
