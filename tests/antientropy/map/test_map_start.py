@@ -121,7 +121,7 @@ async def test_only_a_map_with_a_file_accepts_writes_before_the_join(world: Worl
         await asyncio.sleep(5)
         with pytest.raises(MapError) as caught:
             await worker.flags.set("key", "default")
-        assert (caught.value.reason, worker.flags) == ("not_joined", {})
+        assert (caught.value.reason, worker.flags.copy()) == ("not_joined", {})
         await world.cluster.stop(worker.member)
     async with asyncio.timeout(2.5):
         old, new = await asyncio.gather(world.start(B, "old"), world.start(C, "new"))
@@ -208,7 +208,7 @@ async def test_blocked_member_is_skipped_if_another_delivers(world: World) -> No
     await world.start(B)
     source.block()
     worker = await world.start(C)
-    assert (worker.is_ready(), worker.flags) == (True, {"key": 1})
+    assert (worker.is_ready(), worker.flags.copy()) == (True, {"key": 1})
     assert await world.count_warnings() == 0
 
 
@@ -239,6 +239,6 @@ async def test_writes_start_no_rumours(world: World) -> None:
     for number in range(10):
         await source.flags.set("key", number)
         await asyncio.sleep(1)
-    assert "Rumour" not in kinds
+    assert "rumour" not in kinds
     await source.member.publish({"loud": "1"})
-    await world.cluster.wait_until(lambda: "Rumour" in kinds)
+    await world.cluster.wait_until(lambda: "rumour" in kinds)
