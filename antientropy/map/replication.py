@@ -21,8 +21,8 @@ import asyncio
 import logging
 import re
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -66,9 +66,6 @@ _QUEUED_CHUNKS_MAX: Final = 1_024
 #: The deadline of a call, and that of a starting map's first one, which a blocked holder adds to the start.
 _CALL_SECONDS: Final = 5.0
 _FIRST_CALL_SECONDS: Final = 1.0
-#: The times without progress, and in all, after which the member's start returns although the copy is unfinished.
-_STALL_SECONDS: Final = 2.0
-_START_SECONDS: Final = 10.0
 #: The prefix of the gossip key that announces a map, and its value: the name, the root and the weight.
 _KEY_PREFIX: Final = "OPEN_MAP_"
 _ANNOUNCEMENT_PATTERN: Final = re.compile(r"[^,]+,(?P<root>[0-9a-f]*),(?P<weight>[0-9a-f]+)")
@@ -160,8 +157,8 @@ class MapReplicator:
         self.is_serving = True
         # This precedes the task, so that the member is not ready for a moment before the copy.
         withheld = self.on_stop.enter_context(ExitStack())
-        report_progress = withheld.enter_context(self._gossiper.withhold_readiness(f"copying the map {self._name}"))
-        report_progress()  # Otherwise the time for loading a large file would count as a stall.
+        reason = f"copying the map {self._name}, which may be behind"
+        report_progress = withheld.enter_context(self._gossiper.withhold_readiness(reason))
         _spawn(self._tasks, self._catch_up(report_progress, withheld.close))
         _spawn(self._tasks, self._run_rounds())
 
@@ -358,34 +355,14 @@ class MapReplicator:
                     await self._gossiper.wait_joined()
                 except JoinError:
                     await asyncio.sleep(interval_seconds)
-            with self._watch_copy(report_progress) as on_progress:
-                seconds = _FIRST_CALL_SECONDS
-                while not await self._try_to_copy(seconds, on_progress):
-                    seconds = _CALL_SECONDS
-                    await self._publish_root()  # A blocked holder must not keep this member's file from the others.
-                    await asyncio.sleep(interval_seconds / 4)
+            seconds = _FIRST_CALL_SECONDS
+            while not await self._try_to_copy(seconds, report_progress):
+                seconds = _CALL_SECONDS
+                await self._publish_root()  # A blocked holder must not keep this member's file from the others.
+                await asyncio.sleep(interval_seconds / 4)
             await self._publish_root()
             self.has_caught_up = True
             release_readiness()
-
-    @contextmanager
-    def _watch_copy(self, report_progress: Callable[[], None]) -> Iterator[Callable[[], None]]:
-        """Provide a function that reports progress, and warn when the member's start no longer waits for the copy."""
-        sources = ", ".join(list(self._find_holders(alive=True))[:_NAMED_PEERS_MAX])
-        warn = partial(self._warn_of_lag, f"this member is not ready until it has finished copying it from {sources}")
-        deadline = self.loop.time() + _START_SECONDS - self._gossiper.info().uptime_seconds
-        timer = self.loop.call_later(_STALL_SECONDS, warn)
-
-        def on_progress() -> None:
-            nonlocal timer
-            timer.cancel()
-            timer = self.loop.call_at(min(deadline, self.loop.time() + _STALL_SECONDS), warn)
-            report_progress()
-
-        try:
-            yield on_progress
-        finally:
-            timer.cancel()
 
     async def _try_to_copy(self, seconds: float, on_progress: Callable[[], None]) -> bool:
         """Pull from the live holders that reply within ``seconds``, and return whether rules 4 and 5 are satisfied."""

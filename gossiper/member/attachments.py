@@ -93,6 +93,8 @@ class Attachments:
 
     async def _leave_standby(self) -> None:
         await self._runner.progress.wait_while_progressing(self._runner.is_prepared)
+        if not self._runner.is_prepared():
+            logger.warning("this member has started, but is not ready: %s", "; ".join(self._runner.preparations))
         self._runner.set_standby(is_on_standby=False)
 
     async def _enter_standby(self) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from gossiper.errors import JoinError
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 
 #: The clock offset from most peers above which a warning is logged. NTP keeps clocks within a second.
@@ -34,16 +33,16 @@ class PeerClocks:
         offsets = sorted(self._offsets.values())
         return (offsets[(len(offsets) - 1) // 2] + offsets[len(offsets) // 2]) / 2 if offsets else None
 
-    def find_error(self) -> JoinError | None:
+    def format_error(self) -> str:
         """Return an error if most peers would reject a generation from the local clock (CASSANDRA-8113)."""
         lagging_peers = [peer for peer, seconds in self._offsets.items() if seconds > GENERATION_AHEAD_SECONDS_MAX]
         if 2 * len(lagging_peers) <= len(self._offsets):
-            return None
-        return JoinError(
+            return ""
+        return (
             f"the clock of this node is {_format_duration(self.ahead_seconds or 0.0)} ahead of "
             f"{len(lagging_peers)} of the {len(self._offsets)} nodes that replied "
             f"({_format_peers(lagging_peers)}); they reject generations more than a day ahead, so no peer would see "
-            "this node. Correct its clock, then restart it"
+            "this node. Correct its clock"
         )
 
     def format_warning(self) -> str:

@@ -2,7 +2,7 @@
 
 It runs from ``TRANSITIONS``. These invariants hold:
 
-1. A node sends none of its values and probes nobody while it is SEARCHING or CHECKING. It only fills its view.
+1. A node sends none of its values and probes nobody while it is SEARCHING. It only fills its view.
 2. A node leads only as a MEMBER, so it knows the claims of the others, or has searched for them in vain.
 3. A node that its live peers cannot reach is not ready, and owns no keys. One without live peers is just the last.
 """
@@ -35,8 +35,6 @@ class Phase(Enum):
     """How far the local node has come in joining its cluster."""
 
     SEARCHING = auto()
-    CHECKING = auto()
-    """It has a complete view, and checks in it that it may join."""
     ALONE = auto()
     """It has started a cluster, but there may be another that it has not found yet."""
     JOINING = auto()
@@ -48,10 +46,10 @@ class Phase(Enum):
 class Progress(Enum):
     """An event that can end a phase."""
 
-    VIEW_COMPLETE = auto()
-    """A member has sent a complete ACK."""
-    STARTED = auto()
-    """The generation is on disk."""
+    CLUSTER_FOUND = auto()
+    """The first generation starts with the view of a member."""
+    NO_CLUSTER_FOUND = auto()
+    """It starts without one."""
     PEER_FOUND = auto()
     """A peer is alive."""
     SEARCH_OVER = auto()
@@ -67,9 +65,8 @@ class Progress(Enum):
 #: The next phase, by phase and event. An event that is not listed has no effect.
 TRANSITIONS: Final = MappingProxyType(
     {
-        (Phase.SEARCHING, Progress.VIEW_COMPLETE): Phase.CHECKING,
-        (Phase.SEARCHING, Progress.STARTED): Phase.ALONE,
-        (Phase.CHECKING, Progress.STARTED): Phase.JOINING,
+        (Phase.SEARCHING, Progress.CLUSTER_FOUND): Phase.JOINING,
+        (Phase.SEARCHING, Progress.NO_CLUSTER_FOUND): Phase.ALONE,
         (Phase.ALONE, Progress.PEER_FOUND): Phase.JOINING,
         (Phase.ALONE, Progress.SEARCH_OVER): Phase.MEMBER,
         (Phase.JOINING, Progress.ADMITTED): Phase.MEMBER,
@@ -102,7 +99,7 @@ class Lifecycle:
     @property
     def is_starting(self) -> bool:
         """Whether this node is still in generation 0."""
-        return self.phase is Phase.SEARCHING or self.phase is Phase.CHECKING
+        return self.phase is Phase.SEARCHING
 
     @property
     def was_reached(self) -> bool:
@@ -120,11 +117,10 @@ class Lifecycle:
         """Make the transition for ``progress``, if there is one."""
         self.phase = TRANSITIONS.get((self.phase, progress), self.phase)
 
-    def start(self, search_seconds: float) -> None:
+    def start(self, search_seconds: float, *, has_view: bool = False) -> None:
         """Begin to take part. A node that has found no member keeps searching for ``search_seconds``."""
-        self.apply(Progress.STARTED)
-        is_alone = self.phase is Phase.ALONE
-        self._search_until = self._state.now.monotonic + (search_seconds if is_alone else self._wait(ALONE_INTERVALS))
+        self.apply(Progress.CLUSTER_FOUND if has_view else Progress.NO_CLUSTER_FOUND)
+        self._search_until = self._state.now.monotonic + (self._wait(ALONE_INTERVALS) if has_view else search_seconds)
         self.update()
 
     def record_exchange(self, *, is_complete: bool) -> None:

@@ -15,7 +15,7 @@ from typing import Final
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.exchange.peer_checks import check_peer, find_reply_failure
 from gossiper.core.lifecycle.clocks import PeerClocks
-from gossiper.core.lifecycle.phases import ALONE_INTERVALS, Lifecycle, Phase, Progress
+from gossiper.core.lifecycle.phases import ALONE_INTERVALS
 from gossiper.core.lifecycle.targets import RETRY_INTERVALS, Targets
 from gossiper.core.model.effects import (
     Disconnect,
@@ -40,7 +40,7 @@ from gossiper.core.model.messages import (
 from gossiper.core.model.versions import to_wait_seconds
 from gossiper.core.state.cluster import ClusterState
 from gossiper.core.state.quarantine import PLACEHOLDER_HEARTBEAT
-from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED, JoinError, PeerProtocolError
+from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED, PeerProtocolError
 
 #: The number of intervals to wait for a node to start at an address that refuses connections.
 ABSENT_PEER_WAIT_INTERVALS: Final = 10
@@ -55,7 +55,9 @@ class Search:
     """Calls the targets of a starting node, and decides. The engine calls :meth:`step` after every event.
 
     Attributes:
-        outcome: The highest known generation of this address (or 0) once the node may start its own, or None.
+        is_finished: Whether the node may start its generation.
+        has_view: Whether a member has sent all of its states. A node that finishes without them founds a cluster.
+        known_generation: The highest generation of this address that a peer has reported, or 0.
         progress_count: The number of replies and failures that have brought the decision closer.
         targets: The addresses that are called.
         clocks: The clocks of the nodes that have replied.
@@ -65,18 +67,18 @@ class Search:
     def __init__(
         self,
         state: ClusterState,
-        lifecycle: Lifecycle,
         digests: DigestExchange,
         timeout_seconds: float,
         targets: Targets,
     ) -> None:
-        self.outcome: int | None = None
+        self.is_finished = False
+        self.has_view = False
+        self.known_generation = 0
         self.progress_count = 0
-        self._rejection = ""
         self.targets = targets
         self.clocks = PeerClocks()
         self.members_that_replied: dict[str, None] = {}
-        self._state, self._lifecycle, self._digests = state, lifecycle, digests
+        self._state, self._digests = state, digests
         self._timeout_seconds = timeout_seconds
         self._interval_seconds = state.table.local.interval_seconds
         self._seed_errors: tuple[str, ...] = ()
@@ -86,8 +88,6 @@ class Search:
         """The peer that is sending more states than fit in one ACK. No other peer is asked in the meantime."""
         self._progressed_at = -math.inf
         """The time of the last incomplete ACK that brought something new."""
-        self._recorded_generation = 0
-        """The highest generation of this address that a peer has reported."""
         self._last_syn_ms = 0
         self._looped_syns_ms: set[int] = set()
         """The timestamps of this node's own SYNs that were routed back to it."""
@@ -109,18 +109,15 @@ class Search:
         self._seed_errors = errors
 
     def step(self) -> list[Effect]:
-        """Set ``outcome`` if it is known, and return the calls that are due and the warnings."""
-        if self.outcome is not None or self._started_at == math.inf or not self._lifecycle.is_starting:
+        """Finish the search if possible, and return the calls that are due and the warnings."""
+        if self.is_finished or self._started_at == math.inf:
             return []
-        try:
-            self.outcome, self._rejection = self._decide(), ""
-        except JoinError as error:
-            self._rejection = str(error)
-        if self.outcome is not None:
+        if self._may_finish():
+            self.is_finished = True
             return self._list_warnings()
         if self._source is not None:
             return []
-        return list(map(self._call, self.targets.take_due(is_urgent=bool(self.members_that_replied))))
+        return list(map(self._call, self.targets.take_due(is_urgent=self._is_receiving())))
 
     def _call(self, peer: str) -> Effect:
         syn = self._digests.build_syn(ALL_BUCKETS)
@@ -158,7 +155,7 @@ class Search:
         sender, is_own_address = request.sender, request.sender.endpoint == self._state.endpoint
         is_starting = sender.generation == STARTUP_GENERATION
         # A node that is about to become a member must not pass for one that is starting. Its peers will retry.
-        if self.outcome is not None or not is_starting or not isinstance(request, GossipDigestSyn):
+        if self.is_finished or not is_starting or not isinstance(request, GossipDigestSyn):
             raise PeerProtocolError("not_running", "this node is starting")
         if is_own_address:
             self._looped_syns_ms.add(request.as_of_ms)
@@ -193,13 +190,13 @@ class Search:
         new_count = state.apply(gossiped_states, ack.sender.endpoint)
         for item in ack.states:
             if item.endpoint == state.endpoint and item.generation <= state.table.generation_max:
-                self._recorded_generation = max(self._recorded_generation, item.generation)
+                self.known_generation = max(self.known_generation, item.generation)
         if not ack.deferred:
-            self._lifecycle.apply(Progress.VIEW_COMPLETE)
+            self.has_view = True
         elif new_count:  # Ask again only after progress, because rejected states would be sent again without end.
             self._progressed_at = now
             self.progress_count += 1
-            if self._source is None and self._lifecycle.phase is Phase.SEARCHING:
+            if self._source is None and not self.has_view:
                 self._source = peer
                 return [self._call(peer)]
         return []
@@ -220,67 +217,14 @@ class Search:
 
     # -- the decision ------------------------------------------------------------------------------------------------
 
-    def _decide(self) -> int | None:
-        """Return the highest known generation of this address, or None if this node must keep calling.
-
-        Raises:
-            JoinError: If this node may not join, or has reached no member in time.
-        """
-        if (clock_error := self.clocks.find_error()) is not None:
-            # More peers may still reply, and show that this clock is right.
-            is_pending = any(
-                peer not in self.clocks and peer not in self.targets.outcomes for peer in self.targets.current
-            )
-            if is_pending and self._waited_seconds < RETRY_INTERVALS * self._interval_seconds:
-                return None
-            raise clock_error
-        if self._lifecycle.phase is Phase.CHECKING:
-            return self._recorded_generation
-        if self._is_receiving() or not self._may_found():
-            return None
-        return self._recorded_generation
+    def _may_finish(self) -> bool:
+        if self.clocks.format_error():
+            return False
+        return self.has_view or (not self._is_receiving() and self._may_found())
 
     def _is_receiving(self) -> bool:
-        """Return True if a member has recently sent some of the states, and the rest is worth waiting for."""
-        timeout_seconds = self._timeout_seconds
-        is_receiving = self._state.now.monotonic - self._progressed_at < timeout_seconds
-        if is_receiving and self._waited_seconds >= CATCH_UP_TIMEOUT_FACTOR * timeout_seconds:
-            raise JoinError(
-                f"the members' states have not all arrived in {self._waited_seconds:.0f} s, because the link is too "
-                "slow for them; publish less metadata, or raise `join_timeout_seconds`"
-            )
-        return is_receiving
-
-    def _may_found(self) -> bool:
-        """Return True if this node starts a new cluster now, and False if it keeps searching.
-
-        Raises:
-            JoinError: If it has searched for long enough, but must not start a cluster.
-        """
-        targets = self.targets
-        if not (targets.current or self._seed_errors):
-            return True
-        return self._has_waited_for_others()
-
-    @property
-    def is_rejected(self) -> bool:
-        """Whether this node cannot join until somebody corrects a setting or a clock."""
-        return self.outcome is None and (bool(self._rejection) or self._is_rejected_by_all())
-
-    @property
-    def is_overdue(self) -> bool:
-        """Whether the join timeout has passed, and no member is sending its states."""
-        since = max(self._started_at, self._progressed_at)
-        is_searching = self.outcome is None and self._lifecycle.phase is Phase.SEARCHING
-        return is_searching and self._state.now.monotonic - since >= self._timeout_seconds
-
-    def describe(self) -> str:
-        """Return why this node has not joined, for the operator."""
-        if self._started_at == math.inf:
-            return "the seeds are being looked up"
-        if self.members_that_replied and not (self._rejection or self.is_overdue):
-            return f"receiving the states of the members from {next(iter(self.members_that_replied))}"
-        return self._rejection or str(self._build_search_error())
+        """Return True if a member has recently sent some of the states."""
+        return self._state.now.monotonic - self._progressed_at < self._timeout_seconds
 
     def _is_rejected_by_all(self) -> bool:
         targets = self.targets
@@ -289,7 +233,7 @@ class Search:
             return False
         return all(peer in targets.outcomes and targets.outcomes[peer].is_permanent for peer in peers)
 
-    def _has_waited_for_others(self) -> bool:
+    def _may_found(self) -> bool:
         """Return True if this node is entitled to start the cluster, and no other node is expected to do so."""
         targets = self.targets
         # While a source of seeds cannot be read, there may be a cluster that this node does not know about.
@@ -312,13 +256,12 @@ class Search:
         """Return True if this seed need not wait for ``peer``.
 
         Of seeds that start together, the one with the lowest endpoint starts the cluster. Each listens before it sends,
-        so in any pair at least one discovers the other. An absent former peer may be restarting with a higher
-        generation of this address.
+        so in any pair at least one discovers the other.
         """
         targets = self.targets
         if peer in targets.starting:
             return targets.starting[peer] > self._state.endpoint or peer not in targets.seeds
-        return targets.is_absent(peer) and peer not in targets.former_peers
+        return targets.is_absent(peer)
 
     def _has_waited_for_absent_peers(self) -> bool:
         targets = self.targets
@@ -327,7 +270,39 @@ class Search:
         has_all_outcomes = bool(targets.starting) or not targets.list_unresponsive()
         return has_all_outcomes and self._waited_seconds >= ABSENT_PEER_WAIT_INTERVALS * self._interval_seconds
 
-    def _build_search_error(self) -> JoinError:
+    # -- reporting ---------------------------------------------------------------------------------------------------
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether this node cannot join until somebody corrects a setting or a clock."""
+        if self.is_finished:
+            return False
+        if not self.clocks.format_error():
+            return self._is_rejected_by_all()
+        # More peers may still reply, and show that this clock is right.
+        have_all_replied = all(peer in self.clocks or peer in self.targets.outcomes for peer in self.targets.current)
+        return have_all_replied or self._waited_seconds >= RETRY_INTERVALS * self._interval_seconds
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the search has exceeded its timeout."""
+        factor = CATCH_UP_TIMEOUT_FACTOR if self._is_receiving() else 1
+        return not self.is_finished and self._waited_seconds >= factor * self._timeout_seconds
+
+    def describe(self) -> str:
+        """Return why this node has not joined, for the operator."""
+        if self.is_finished:
+            return "its generation is being saved"
+        if self._started_at == math.inf:
+            return "the seeds are being looked up"
+        if self._is_receiving():
+            return (
+                f"the members' states have not all arrived in {self._waited_seconds:.0f} s; if the link is too slow "
+                "for them, publish less metadata"
+            )
+        return self.clocks.format_error() or self._describe_outcomes()
+
+    def _describe_outcomes(self) -> str:
         cluster_name, peers = self._state.cluster_name, self.targets.current
         outcomes = [self.targets.outcomes.get(peer) for peer in peers]
         peers_by_detail: dict[str, list[str]] = {}
@@ -338,14 +313,12 @@ class Search:
             peers_by_detail.setdefault(detail, []).append(peer)
         attempts = [f"{format_port_ranges(group)} ({detail})" for detail, group in peers_by_detail.items()]
         if self._is_rejected_by_all() and self.targets.outcomes[peers[0]].reason == UNTRUSTED:
-            return JoinError(f"cannot join cluster {cluster_name!r} through {attempts[0]}")
+            return f"cannot join cluster {cluster_name!r} through {attempts[0]}"
         problem = (
             f"reached no member of cluster {cluster_name!r} in {self._waited_seconds:.1f} s; "
             f"tried {'; '.join((*attempts, *self._seed_errors))}"
         )
-        return JoinError(
-            f"{problem}. Check that a seed is running, and that its address and the cluster name are correct"
-        )
+        return f"{problem}. Check that a seed is running, and that its address and the cluster name are correct"
 
     # -- after the decision ------------------------------------------------------------------------------------------
 
@@ -374,7 +347,7 @@ class Search:
         warnings: list[Effect] = []
         if clock_warning := self.clocks.format_warning():
             warnings.append(Warn("peer_clocks", clock_warning))
-        if self._lifecycle.phase is Phase.SEARCHING and (missing_peers := self._describe_missing_peers()):
+        if not self.has_view and (missing_peers := self._describe_missing_peers()):
             text = f"alone endpoint={self._state.endpoint}: starting a new cluster without {missing_peers}"
             warnings.append(Warn("alone", text))
         return warnings

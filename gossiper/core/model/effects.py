@@ -107,10 +107,9 @@ class GenerationNotPersisted:
 
 @dataclass(slots=True)
 class StartRequested:
-    """A request to end the search, and to publish ``values`` in ``generation``, which must already be persisted."""
+    """A request to end the search, and to start ``generation``, which must already be persisted."""
 
     generation: int
-    values: Mapping[str, str | None]
     alone_seconds: float = 0.0
     """How long a node that has found no member keeps searching before it leads alone."""
     gone_states: tuple[EndpointState, ...] = ()

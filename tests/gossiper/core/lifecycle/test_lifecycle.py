@@ -92,7 +92,7 @@ def test_scenarios_reach_every_transition_and_only_a_member_leads(monkeypatch: p
         if leader is not None and leader.endpoint == self.config.endpoint:
             assert self.lifecycle.phase is Phase.MEMBER
             leading_scenarios.add(scenario)
-        if self.lifecycle.phase in (Phase.SEARCHING, Phase.CHECKING, Phase.ISOLATED):
+        if self.lifecycle.phase in (Phase.SEARCHING, Phase.ISOLATED):
             assert not self.lifecycle.is_reachable
         return effects
 

@@ -22,8 +22,7 @@ class Node(StateDriver):
         self.add_member(A)
         if was_probed:
             self.local.record_probe(GENERATION)
-        self.lifecycle.apply(Progress.VIEW_COMPLETE)
-        self.lifecycle.start(7.0)
+        self.lifecycle.start(7.0, has_view=True)
         return self
 
     def wait_for(self, phase: Phase) -> float:
@@ -41,9 +40,8 @@ class Node(StateDriver):
 
 def test_node_is_starting_and_unreachable_until_its_generation_starts() -> None:
     lifecycle = Node().lifecycle
-    for progress in (Progress.VIEW_COMPLETE, Progress.STARTED):
-        assert (lifecycle.is_starting, lifecycle.is_reachable) == (True, False)
-        lifecycle.apply(progress)
+    assert (lifecycle.is_starting, lifecycle.is_reachable) == (True, False)
+    lifecycle.apply(Progress.CLUSTER_FOUND)
     assert not lifecycle.is_starting
 
 
