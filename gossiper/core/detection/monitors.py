@@ -117,7 +117,8 @@ class Monitors(FailureDetection):
         # A node on probation does not refute convictions, so it keeps checking them.
         members, self._convicted_elsewhere = list(self._convicted_elsewhere), {}
         self._verify_convictions(members)
-        if self._state.peers.absent:
+        # Newcomers leave the admissions to their seed. Probing each other would cost a connection for each pair.
+        if self._state.peers.absent and self._may_watch():
             self._check_absent_members()
         return effects
 

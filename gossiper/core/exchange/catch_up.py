@@ -1,8 +1,10 @@
 """How a node that has just joined keeps up with the members that join at the same time.
 
 It polls the member through which it joined, one request at a time and with growing delays, until no more members
-appear. That replaces a flood of rumours for each of many members that start together. If that member is slow, it polls
-a neighbor instead, so that the load spreads.
+appear. That replaces a flood of rumours for each of many members that start together.
+
+Until then it exchanges digests with no other member, because newcomers that connect to each other take the CPU from a
+seed on the same machine. The price is that a crowd whose seed falls silent waits for the deadline of a poll.
 """
 
 from __future__ import annotations
@@ -26,9 +28,7 @@ QUIET_POLLS: Final = 2
 POLLS_MAX: Final = 16
 #: The factor that extends the deadlines of a newcomer's calls. A seed that hundreds of nodes call answers late, and
 #: would only get slower if they gave up and asked again.
-POLL_DEADLINE_FACTOR: Final = 5.0
-#: The fraction of that deadline after which a newcomer turns to another member.
-SLOW_POLL_FRACTION: Final = 0.2
+POLL_DEADLINE_FACTOR: Final = 15.0
 
 
 class CatchUp:
@@ -45,7 +45,6 @@ class CatchUp:
         self.peer: str | None = None
         self.is_introduced = True
         self._state, self._rng = state, rng
-        self._next_peer: str | None = None
         self._poll_count = 0
         self._quiet_poll_count = 0
 
@@ -55,7 +54,13 @@ class CatchUp:
 
     def stop(self) -> None:
         """Leave further updates to the rounds."""
-        self.peer, self._next_peer, self.due = None, None, math.inf
+        self.peer, self.due = None, math.inf
+
+    def stop_if_peer_is_down(self) -> None:
+        """Stop polling a member that is down, so that the rounds do not wait for the long deadline of a poll."""
+        member = self._state.table.get(self.peer or "")
+        if member is not None and member.was_alive and not member.is_alive:
+            self.stop()
 
     @property
     def awaits_first_poll(self) -> bool:
@@ -66,7 +71,6 @@ class CatchUp:
         """Return the peer to poll now, if there is one."""
         self.due = math.inf
         self._poll_count += 1
-        self.peer, self._next_peer = self._next_peer or self.peer, None
         return [] if self.peer is None else [self.peer]
 
     def get_deadline_factor(self, peer: str) -> float:
@@ -79,13 +83,6 @@ class CatchUp:
         has_news = has_new_members or ack.health_score >= OVERLOAD_SCORE or not self.is_introduced
         self._schedule_poll(deadline_fraction, has_news=has_news)
 
-    def record_failure(self, reason: str) -> None:
-        """Stop polling, unless the peer may only be slow. A late poll counts as one without news."""
-        if reason in {"deadline", "busy"}:
-            self._schedule_poll(1.0, has_news=False)
-        else:
-            self.stop()
-
     def _schedule_poll(self, deadline_fraction: float, *, has_news: bool) -> None:
         if has_news:
             self._quiet_poll_count = 0
@@ -97,8 +94,6 @@ class CatchUp:
             self.stop()
             return
         state = self._state
-        if deadline_fraction > SLOW_POLL_FRACTION:
-            self._next_peer = next((peer for peer in state.overlay.neighbors if peer != self.peer), None)
         intervals = max(POLL_INTERVALS_MIN, POLL_INTERVALS_PER_MEMBER * len(state.table)) * (1 + self._quiet_poll_count)
         intervals += deadline_fraction * POLL_DEADLINE_FACTOR * 2  # about as long as the reply took
         seconds = min(intervals, POLL_INTERVALS_MAX) * state.table.local.interval_seconds

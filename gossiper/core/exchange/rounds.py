@@ -3,7 +3,7 @@
 * While views differ, it exchanges digests with one neighbor in every round.
 * While nothing differs, or while this process is overloaded, it does so in every fifth round. Gossiped heartbeats
   need every round.
-* While it is catching up (see ``catch_up``), it does so in every fifth round too.
+* While it is catching up (see ``catch_up``), it only polls, unless heartbeats are gossiped.
 * Seeds and members that are down are contacted occasionally, so that partitions heal and separate clusters merge.
 * A seed host on which no member is alive is searched in every round, because its processes may have other ports by now.
   After a pause, a seed searches its own host once too.
@@ -64,7 +64,7 @@ class ExchangeSchedule:
         """The seeds on this node's host that it has not tried since its last pause."""
         self._catch_up = catch_up
         self._state, self._overlay, self._health, self._rng = state, state.overlay, health, rng
-        self._idle_rounds = 1 if needs_every_round else IDLE_ROUNDS
+        self._needs_every_round = needs_every_round
         self._active_rounds = ACTIVE_ROUNDS
         self._round = rng.randrange(IDLE_ROUNDS)
 
@@ -92,9 +92,13 @@ class ExchangeSchedule:
         """Return the distinct peers with which this round exchanges digests."""
         if self._catch_up.awaits_first_poll:
             return self._catch_up.poll()
+        self._catch_up.stop_if_peer_is_down()
+        # Newcomers whose heartbeats passed only through their seed would convict each other when it is slow.
+        if self._catch_up.peer is not None and not self._needs_every_round:
+            return []
         self._round += 1
-        is_due = self._round % self._idle_rounds == 0
-        if self._health.is_overloaded or self._catch_up.peer is not None:
+        is_due = self._needs_every_round or self._round % IDLE_ROUNDS == 0
+        if self._health.is_overloaded:
             return self._choose_peers() if is_due else []
         is_due |= self._active_rounds > 0 or not self._overlay.neighbors
         self._active_rounds = max(0, self._active_rounds - 1)
@@ -109,7 +113,7 @@ class ExchangeSchedule:
         # A stalled member leads a cluster of its own, and chance would take minutes to find it.
         if self.silent_seeds:
             peers.append(self._rng.choice(list(self.silent_seeds)))
-        # A crowd of newcomers knows only its seed. Their rounds, on top of their polls, would keep it from catching up.
+        # Rounds on top of the polls would overload the seed of a crowd.
         return [peer for peer in dict.fromkeys(peers) if peer != self._catch_up.peer]
 
     def _list_unreachable(self) -> list[str]:
