@@ -5,6 +5,7 @@
   need every round.
 * While it is catching up (see ``catch_up``), it only polls, unless heartbeats are gossiped.
 * Seeds and members that are down are contacted occasionally, so that partitions heal and separate clusters merge.
+  Members that announced their stop are contacted rarely, and never instead of one that may be cut off.
 * A seed host on which no member is alive is searched in every round, because its processes may have other ports by now.
   After a pause, a seed searches its own host once too.
 
@@ -20,7 +21,7 @@ from typing import Final
 from gossiper.core.detection.local_health import LocalHealth
 from gossiper.core.exchange.catch_up import CatchUp
 from gossiper.core.model.endpoints import parse_endpoint
-from gossiper.core.model.messages import Liveness
+from gossiper.core.model.member import LivenessState
 from gossiper.core.state.cluster import ClusterState
 
 #: The number of rounds between two exchanges while nothing differs.
@@ -30,6 +31,9 @@ ACTIVE_ROUNDS: Final = 5
 #: The number of members that contact each unreachable member in a round, on average. Cassandra uses 1, with which two
 #: nodes that lost contact can take long to reconnect (CASSANDRA-14001).
 CONTACTS_PER_UNREACHABLE: Final = 2
+#: The number of rounds between two contacts with stopped members. One that restarts normally calls the cluster itself,
+#: but it would stay apart for as long as the seeds and all peers that it remembers are away.
+STOPPED_ROUNDS: Final = 60
 #: The probability that a round considers a seed that is not a known endpoint, such as the name of a load balancer.
 #: Members that contacted a round-robin balancer in lockstep would always reach the same nodes, so clusters that started
 #: separately would never merge.
@@ -103,6 +107,8 @@ class ExchangeSchedule:
         is_due |= self._active_rounds > 0 or not self._overlay.neighbors
         self._active_rounds = max(0, self._active_rounds - 1)
         peers = self._choose_peers() if is_due else self._choose_unreachable(self._list_unreachable())
+        if self._round % STOPPED_ROUNDS == 0:
+            peers += self._choose_unreachable(self._list_absent(LivenessState.STOPPED))
         return list(dict.fromkeys(peers + self._search_own_host() + self._search_lost_hosts()))
 
     def _choose_peers(self) -> list[str]:
@@ -117,8 +123,11 @@ class ExchangeSchedule:
         return [peer for peer in dict.fromkeys(peers) if peer != self._catch_up.peer]
 
     def _list_unreachable(self) -> list[str]:
-        absent_peers = self._state.peers.absent
-        return [peer.endpoint for peer in absent_peers if peer.liveness is Liveness.DOWN and not peer.is_gone]
+        # Among the members that deployments have stopped, the other side of a partition would take minutes to find.
+        return self._list_absent(LivenessState.DOWN, LivenessState.RECOVERING)
+
+    def _list_absent(self, *states: LivenessState) -> list[str]:
+        return [peer.endpoint for peer in self._state.peers.absent if peer.state in states and not peer.is_gone]
 
     def _choose_unreachable(self, peers: list[str]) -> list[str]:
         probability = CONTACTS_PER_UNREACHABLE * len(peers) / (len(self._state.peers.live) + 1)

@@ -404,7 +404,9 @@ class ClusterState:
         self.saved_peers.add([peer for peer in new_peers if peer.host_id != local_host_id], self.now.wall)
         for peer in new_peers:
             if peer.endpoint not in self.table:
-                self._add_address(peer.endpoint, peer.host_id)
+                member = self._add_address(peer.endpoint, peer.host_id)
+                if peer.is_stopped:
+                    self.peers.apply(member, Trigger.STOP)
 
     def restore_gone_members(self, states: Iterable[EndpointState]) -> None:
         """Add the members that had left or were removed in an earlier run, so that newcomers learn of them."""
@@ -413,12 +415,13 @@ class ClusterState:
                 self.apply([state], self.endpoint)
         self.table.drain_events()  # They are not news.
 
-    def _add_address(self, endpoint: str, host_id: str) -> None:
+    def _add_address(self, endpoint: str, host_id: str) -> Member:
         member = Member(endpoint, 0, 0, self.now.monotonic)
         self._add(member)
         self.table.set_values(member, {ApplicationState.HOST_ID: VersionedValue(0, host_id)} if host_id else {}, 0, 0)
         self.peers.add(member, is_confirmed=True)
         self.hosts.resolve(member)
+        return member
 
     def remove_expired(self) -> None:
         """Forget expired and silent endpoints. The engine calls this once per round."""

@@ -88,6 +88,8 @@ class SavedPeer:
     generation: int
     seen_seconds: int = 0
     """The Unix time at which the peer was last seen as a member, rounded down to the hour, or 0 if unknown."""
+    is_stopped: bool = False
+    """Whether the peer had announced its stop."""
 
 
 def round_seen_time(wall_seconds: float) -> int:
