@@ -55,7 +55,13 @@ from peerkit.rpc.channels import is_cancelling
 from peerkit.tls.credentials import Tls
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE
-from peerkit.tls.preflight import HandshakeError, PlaintextPeerError, PreflightError, verify_server, warn_about_mismatch
+from peerkit.tls.preflight import (
+    HandshakeError,
+    PlaintextPeerError,
+    PreflightError,
+    verify_server,
+    warn_about_handshake,
+)
 from peerkit.tracing import span
 
 #: How long to wait for an overlapping repair on this node, such as a scheduled one. Most repairs take less than a
@@ -559,7 +565,7 @@ async def _check_local_port(tls: Tls, endpoint: str) -> None:
         )
         raise ConfigError([f"{endpoint} is a plaintext port; {advice}"]) from None
     except HandshakeError as error:
-        warn_about_mismatch(endpoint, error)
+        warn_about_handshake(endpoint, error)
     except PreflightError:
         pass  # The server may not have been started yet.
 

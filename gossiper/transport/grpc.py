@@ -75,6 +75,8 @@ _WATCH_METHOD: Final = "Watch"
 _CALL_SERVICE_NAME: Final = calls_pb2.DESCRIPTOR.services_by_name["CallService"].full_name
 #: The time to connect for a direct call. It leaves part of the default deadline for the next owner of a key.
 _CALL_CONNECT_MS: Final = 3_000
+#: The time to connect for gossip. A joining node waits 5 s for a reply, and an expired call does not show its cause.
+_GOSSIP_CONNECT_MS: Final = 4_500
 
 #: The time after which the server closes an idle connection. Callers close those that they no longer need much sooner.
 CONNECTION_IDLE_MS: Final = 120_000
@@ -184,7 +186,12 @@ class GrpcTransport:
         self._watch_calls: set[grpc.aio.UnaryStreamCall[bytes, bytes]] = set()
         self._server: grpc.aio.Server | None = None
         self._channels = Channels(
-            tls, _PeerChannel, channels_max=limits.CHANNELS_MAX, get_aliases=get_aliases, **_CHANNEL_OPTIONS
+            tls,
+            _PeerChannel,
+            channels_max=limits.CHANNELS_MAX,
+            get_aliases=get_aliases,
+            min_reconnect_backoff_ms=_GOSSIP_CONNECT_MS,
+            **_CHANNEL_OPTIONS,
         )
         # Direct calls have their own connections, so that gossip never waits behind a large request.
         self._call_channels = Channels(

@@ -20,7 +20,7 @@ import socket
 import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from enum import Enum
 from types import MappingProxyType
 from typing import Any, Final, TypeVar, cast
@@ -32,7 +32,7 @@ from google.protobuf.message import Message
 
 from peerkit.forks import initialize_grpc, register_listener, unregister_listeners
 from peerkit.rpc.admission import AdmissionInterceptor, OnMalformed
-from peerkit.rpc.failures import Cause, Failure, classify_failure, format_connect_failure
+from peerkit.rpc.failures import HANDSHAKE_TIMED_OUT, Cause, Failure, classify_failure, format_connect_failure
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE
@@ -40,12 +40,13 @@ from peerkit.tls.preflight import (
     ATTEMPTS_MAX,
     SERVER_HANDSHAKE_SECONDS,
     HandshakeError,
+    HandshakeTimeoutError,
     Pin,
     PreflightError,
     check_plaintext_server,
     pin_without_preflight,
     verify_server,
-    warn_about_mismatch,
+    warn_about_handshake,
 )
 
 # Otherwise the C core writes a line to standard error for every connection that closes abruptly.
@@ -102,6 +103,9 @@ _CONNECTIONS_MAX: Final = 16_384
 
 #: The event loop iterations to run after stopping a server. grpcio 1.85 needs two: for the handler and for its task.
 _LOOP_ITERATIONS_AFTER_STOP: Final = 4
+#: A node waits about a second for another that is binding the same port, which takes milliseconds of CPU time.
+_PORT_LOCK_ATTEMPTS_MAX: Final = 100
+_PORT_LOCK_RETRY_SECONDS: Final = 0.01
 #: The bind errors for an address that is not local. They are ignored if the host name has another usable address.
 _ADDRESS_UNAVAILABLE_ERRNOS: Final = {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
 _ADVICE_BY_ERRNO: Final = {
@@ -230,7 +234,8 @@ class Channels:
         """The current link to each endpoint, least recently used first."""
         self._open_links: set[_Link] = set()
         """The current links, and the replaced ones whose calls have not finished yet."""
-        self._preflights: dict[str, asyncio.Task[_Link | PreflightError]] = {}
+        self._preflights: dict[str, tuple[asyncio.Task[_Link | PreflightError], asyncio.Event]] = {}
+        """The pre-flights in progress, each with the event that its TCP connection was accepted."""
         self._close_tasks: set[asyncio.Task[None]] = set()
         self._is_deny_check_scheduled = False
         self._is_closed = False
@@ -312,11 +317,11 @@ class Channels:
         """
         self._is_closed = True
         self._links.clear()
-        for preflight in self._preflights.values():
+        for preflight, _ in self._preflights.values():
             preflight.cancel()
         for link in self._open_links:
             self._start_closing(link, grace_seconds)
-        while tasks := {*self._preflights.values(), *self._close_tasks}:
+        while tasks := {preflight for preflight, _ in self._preflights.values()} | self._close_tasks:
             await asyncio.wait(tasks)
 
     async def _start(
@@ -344,7 +349,7 @@ class Channels:
                     self._retire(link)
                 self._release(link)
                 if link.pin is None:
-                    await _check_for_tls(endpoint, failure, deadline)
+                    await _explain_plaintext_failure(endpoint, failure, deadline)
                 if not is_retried:
                     raise
                 attempt, failed_pin = attempt + 1, None if link.has_connected else link.pin
@@ -401,10 +406,12 @@ class Channels:
     async def _connect(self, endpoint: str, deadline: float, failed_pin: Pin | None) -> _Link:
         """Wait for a pre-flight. All callers share it, and it outlives them, so that a slow peer is reached later."""
         while True:
-            task = self._preflights.get(endpoint)
-            if task is None:
-                task = self._preflights[endpoint] = asyncio.create_task(self._run_preflight(endpoint, failed_pin))
+            if endpoint not in self._preflights:
+                accepted = asyncio.Event()
+                task = asyncio.create_task(self._run_preflight(endpoint, failed_pin, accepted))
                 task.add_done_callback(lambda _task: self._preflights.pop(endpoint))
+                self._preflights[endpoint] = task, accepted
+            task, accepted = self._preflights[endpoint]
             await asyncio.wait([task], timeout=deadline - time.monotonic())
             if task.cancelled():
                 raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, "the channel was closed while connecting")
@@ -413,18 +420,21 @@ class Channels:
                     raise UntrustedPeerError(error)
                 raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, format_connect_failure(error))
             if time.monotonic() >= deadline:
-                raise _make_rpc_error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded while connecting")
+                details = HANDSHAKE_TIMED_OUT if accepted.is_set() else "Deadline Exceeded while connecting"
+                raise _make_rpc_error(grpc.StatusCode.DEADLINE_EXCEEDED, details)
             if link := self._find_link(endpoint):  # The server may have been denied since its handshake.
                 return link
 
-    async def _run_preflight(self, endpoint: str, failed_pin: Pin | None) -> _Link | PreflightError:
+    async def _run_preflight(
+        self, endpoint: str, failed_pin: Pin | None, accepted: asyncio.Event
+    ) -> _Link | PreflightError:
         tls, aliases = cast("Tls", self._tls), self._get_aliases(endpoint)
         seconds = get_connect_seconds(merge_options(CHANNEL_OPTIONS, **self._options))
         try:
-            pin = await verify_server(tls, endpoint, seconds, aliases=aliases, failed_pin=failed_pin)
+            pin = await verify_server(tls, endpoint, seconds, aliases=aliases, failed_pin=failed_pin, accepted=accepted)
         except PreflightError as error:
-            if isinstance(error, HandshakeError):
-                warn_about_mismatch(endpoint, error)
+            if isinstance(error, HandshakeError | HandshakeTimeoutError):
+                warn_about_handshake(endpoint, error)
             return error  # asyncio would log an exception if all callers have given up.
         return self._open_link(endpoint, pin)
 
@@ -471,17 +481,21 @@ def _is_usable(link: _Link, pin: Pin, tls: Tls) -> bool:
     return pin.is_current(tls)
 
 
-async def _check_for_tls(endpoint: str, failure: Failure, deadline: float) -> None:
+async def _explain_plaintext_failure(endpoint: str, failure: Failure, deadline: float) -> None:
     """Explain a failed plaintext call, which a starting node would otherwise repeat until its timeout.
 
     Raises:
         UntrustedPeerError: If the server closed the connection because it uses TLS.
-    """
+        grpc.aio.AioRpcError: If the handshake timed out.
+    """  # noqa: DOC501 - _make_rpc_error returns an AioRpcError
+    if failure.cause is Cause.SILENT:
+        warn_about_handshake(endpoint, HandshakeTimeoutError())
+        raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, format_connect_failure(HANDSHAKE_TIMED_OUT)) from None
     if failure.is_unsent and failure.cause is Cause.CLOSED:
         try:
             await check_plaintext_server(endpoint, deadline - time.monotonic())
         except HandshakeError as cause:
-            warn_about_mismatch(endpoint, cause)
+            warn_about_handshake(endpoint, cause)
             raise UntrustedPeerError(cause) from None
 
 
@@ -589,13 +603,14 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None) -> str
     for address in addresses:
         address_text = f"[{address}]" if ":" in address else address
         try:
-            _try_to_bind(address, port)
-            port = _add_port(server, address, port, credentials)
+            async with _lock_port(address, port):
+                _try_to_bind(address, port)
+                port = _add_port(server, address, port, credentials)
         except OSError as error:
             if error.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
                 raise make_listen_error(f"{address_text}:{port}", error.errno) from error
             unavailable_error = error
-        except RuntimeError as error:  # Another process took the port after our test bind.
+        except RuntimeError as error:  # Another program took the port after our test bind.
             raise make_listen_error(f"{address_text}:{port}", errno.EADDRINUSE) from error
         else:
             is_bound = True
@@ -637,6 +652,23 @@ async def _resolve_listen_host(host: str, port: int) -> list[str]:
     except socket.gaierror as error:
         raise ListenError(f"cannot listen on {host}:{port}: {error.strerror}; check the host name") from error
     return list(dict.fromkeys(str(address[0]) for *_, address in address_infos))
+
+
+@asynccontextmanager
+async def _lock_port(address: str, port: int) -> AsyncIterator[None]:
+    """Keep other nodes from taking a TCP port between the test bind and that of gRPC, which would print an error.
+
+    The lock is the UDP port with the same number. Unlike a file, it is shared by exactly those users and containers
+    that compete for the TCP port. An unrelated program may hold it too, so the caller eventually proceeds without it.
+    """
+    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as lock:
+        for _ in range(_PORT_LOCK_ATTEMPTS_MAX):
+            with suppress(OSError):
+                lock.bind((address, port))
+                break
+            _try_to_bind(address, port)  # A port that cannot be bound is not worth waiting for.
+            await asyncio.sleep(_PORT_LOCK_RETRY_SECONDS)
+        yield
 
 
 def _try_to_bind(address: str, port: int) -> None:

@@ -21,6 +21,11 @@ import grpc
 
 #: The start of the details with which admission control rejects a call beyond its limit.
 TOO_MANY_CALLS: Final = "too many concurrent calls"
+#: The report of a server that has accepted a TCP connection. Its host is therefore running, and small packets pass.
+HANDSHAKE_TIMED_OUT: Final = (
+    "the connection was accepted, but its handshake timed out; the peer may be stalled or overloaded, or the network "
+    "may drop large packets (check the MTU)"
+)
 _CONNECT_FAILURE_PREFIX: Final = "failed to connect to all addresses"
 
 
@@ -35,6 +40,8 @@ class Cause(Enum):
     """The host name cannot be resolved."""
     UNTRUSTED_CERTIFICATE = auto()
     """The channel does not trust the server's certificate."""
+    SILENT = auto()
+    """The server accepted the connection, but did not complete the HTTP/2 handshake in time."""
     NOT_GRPC = auto()
     """The server uses another protocol."""
     CLOSED = auto()
@@ -71,6 +78,7 @@ _CONNECT_PHRASES: Final = {
     "CERTIFICATE_VERIFY_FAILED": Cause.UNTRUSTED_CERTIFICATE,
     "Socket closed": Cause.CLOSED,
     "Connection reset": Cause.CLOSED,
+    "timed out before receiving SETTINGS": Cause.SILENT,
     "HTTP/2": Cause.NOT_GRPC,
 }
 #: The phrases that identify all other failures, by status code.
@@ -88,6 +96,7 @@ _DESCRIPTIONS: Final = {
     Cause.CLOSED: (
         "the server closed the connection; it has stopped, or it rejects plaintext or this secret or certificate"
     ),
+    Cause.SILENT: HANDSHAKE_TIMED_OUT,
     Cause.NOT_GRPC: "the server does not speak gRPC; is that the right port?",
     Cause.UNRESOLVED: "the host name cannot be resolved",
 }

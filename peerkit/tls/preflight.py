@@ -22,13 +22,14 @@ import socket
 import ssl
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Final
 
 import grpc
 
 from peerkit.logs import LogLimiter, get_logger
+from peerkit.rpc.failures import HANDSHAKE_TIMED_OUT
 from peerkit.tls.credentials import Tls, create_ssl_context
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE
@@ -51,6 +52,13 @@ _log_limiter = LogLimiter()
 
 class PreflightError(Exception):
     """A server cannot be reached or verified. The message states the cause."""
+
+
+class HandshakeTimeoutError(PreflightError):
+    """The server accepted a connection, but the handshake did not finish in time."""
+
+    def __init__(self) -> None:
+        super().__init__(HANDSHAKE_TIMED_OUT)
 
 
 class HandshakeError(PreflightError):
@@ -95,13 +103,19 @@ def pin_without_preflight(tls: Tls, endpoint: str) -> Pin | None:
     return None if tls.checks_identities else Pin(tls.material, endpoint)
 
 
-def warn_about_mismatch(endpoint: str, error: HandshakeError) -> None:
+def warn_about_handshake(endpoint: str, error: HandshakeError | HandshakeTimeoutError) -> None:
     """Log a failed handshake. Blocking clients do not, because a command would then print the same reason twice."""
     _log_limiter.log(logger, logging.WARNING, endpoint, "cannot connect to %s: %s", endpoint, error)
 
 
 async def verify_server(
-    tls: Tls, endpoint: str, timeout_seconds: float, *, aliases: Sequence[str] = (), failed_pin: Pin | None = None
+    tls: Tls,
+    endpoint: str,
+    timeout_seconds: float,
+    *,
+    aliases: Sequence[str] = (),
+    failed_pin: Pin | None = None,
+    accepted: asyncio.Event | None = None,
 ) -> Pin:
     """Check that the server at ``endpoint`` is a node of our cluster with a valid certificate for that host.
 
@@ -112,6 +126,7 @@ async def verify_server(
         aliases: Other host names that the certificate may have instead, such as the name of a ``dns:`` seed.
         failed_pin: A pin with which gRPC never connected. A load balancer may have chosen another server for gRPC, so
             the new pin extends this one with the certificates of several handshakes.
+        accepted: An event that is set when the server has accepted a TCP connection.
 
     Returns:
         The pin for a new channel.
@@ -121,7 +136,7 @@ async def verify_server(
     """
     material = tls.material
     host, _, port_text = endpoint.rpartition(":")
-    handshake = _Handshake(tls, (host.strip("[]").removesuffix("."), *aliases))
+    handshake = _Handshake(tls, (host.strip("[]").removesuffix("."), *aliases), accepted or asyncio.Event())
     attempt = 0 if failed_pin is None else min(failed_pin.attempt + 1, ATTEMPTS_MAX - 1)
     try:
         async with asyncio.timeout(timeout_seconds):
@@ -136,7 +151,9 @@ async def verify_server(
                 with suppress(PreflightError):
                     certificates.append(await handshake.run(address, port))
     except TimeoutError:
-        raise PreflightError(f"the TLS handshake timed out after {timeout_seconds:g} s") from None
+        if handshake.accepted.is_set():
+            raise HandshakeTimeoutError from None
+        raise PreflightError(f"the connection timed out after {timeout_seconds:g} s") from None
     if pin := pin_without_preflight(tls, endpoint):
         return pin
     if failed_pin is not None and failed_pin.is_current(tls):
@@ -157,7 +174,7 @@ async def check_plaintext_server(endpoint: str, timeout_seconds: float) -> None:
     context.verify_mode = ssl.CERT_NONE
     try:
         async with asyncio.timeout(timeout_seconds):
-            _, writer = await asyncio.open_connection(host.strip("[]"), port, ssl=context)
+            _, writer = await asyncio.open_connection(host.strip("[]"), port, ssl=context, server_hostname="")
     except OSError:
         return  # The server may be stopping, or overloaded.
     writer.transport.abort()
@@ -177,12 +194,33 @@ async def _resolve(host: str, port_text: str) -> tuple[list[str], int]:
     return list(dict.fromkeys(str(address[0]) for *_, address in address_infos)), int(port_text)
 
 
+async def _connect(address: str, port: int) -> socket.socket:
+    """Open a TCP connection. This is a step of its own, so that a host that is off is not reported as a handshake."""
+    try:
+        with ExitStack() as cleanup:
+            family = socket.AF_INET6 if ":" in address else socket.AF_INET
+            connection = cleanup.enter_context(socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP))
+            connection.setblocking(False)
+            await asyncio.get_running_loop().sock_connect(connection, (address, port))
+            cleanup.pop_all()
+    except OSError as error:
+        raise PreflightError(os.strerror(error.errno or 0)) from None
+    return connection
+
+
+def _raise_if_timed_out(started_at: float) -> None:
+    """Report a connection that the server has closed as a timeout, if its time for the handshake had run out."""
+    if time.monotonic() - started_at >= SERVER_HANDSHAKE_SECONDS:
+        raise HandshakeTimeoutError from None
+
+
 @dataclass(frozen=True, slots=True)
 class _Handshake:
     """The pre-flight handshake with a server whose certificate must be valid for one of ``hosts``."""
 
     tls: Tls
     hosts: Sequence[str]
+    accepted: asyncio.Event
 
     async def race(self, addresses: list[str], port: int) -> tuple[str, bytes]:
         """Try the addresses in order, without waiting for slow ones. Return the first that passes."""
@@ -206,13 +244,20 @@ class _Handshake:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
         # A server that was reached says more than an address at which nothing listens.
-        raise max(errors, key=lambda error: isinstance(error, HandshakeError))
+        raise max(
+            errors, key=lambda error: (isinstance(error, HandshakeError), isinstance(error, HandshakeTimeoutError))
+        )
 
     async def run(self, address: str, port: int) -> bytes:
         """Make one handshake, and return the server's certificate if it is acceptable."""
-        tls, server, started_at = self.tls, (address, port), time.monotonic()
+        tls, started_at = self.tls, time.monotonic()
+        context = tls.ssl_context
+        # A gRPC server prints an error for a name that its certificate lacks, and that of a secret names no host.
+        name = self.hosts[0] if tls.checks_identities else ""
+        connection = await _connect(address, port)
+        self.accepted.set()
         try:
-            reader, writer = await asyncio.open_connection(*server, ssl=tls.ssl_context, server_hostname=self.hosts[0])
+            reader, writer = await asyncio.open_connection(sock=connection, ssl=context, server_hostname=name)
             try:
                 certificate: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
                 self._check(certificate)
@@ -232,11 +277,11 @@ class _Handshake:
                 raise PlaintextPeerError(message) from None
             problem = f"the TLS handshake failed ({error.reason}); {_TRUST_ADVICE}"
         except OSError as error:
+            _raise_if_timed_out(started_at)
             raise PreflightError(os.strerror(error.errno) if error.errno else "the connection was reset") from None
         else:
             # Otherwise an overloaded machine would be reported as having the wrong credentials.
-            if time.monotonic() - started_at >= SERVER_HANDSHAKE_SECONDS:
-                raise PreflightError("the TLS handshake was too slow for the peer")
+            _raise_if_timed_out(started_at)
             problem = f"the peer closed the connection; {_TRUST_ADVICE}"
         raise HandshakeError(tls.explain_mismatch(problem))
 
