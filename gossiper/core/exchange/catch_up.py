@@ -23,6 +23,8 @@ from gossiper.core.state.cluster import ClusterState
 POLL_INTERVALS_MIN: Final = 0.2
 POLL_INTERVALS_PER_MEMBER: Final = 0.015
 POLL_INTERVALS_MAX: Final = 5
+#: The random fraction by which a delay varies. The views of a crowd are complete only after its longest delay.
+POLL_JITTER: Final = 0.3
 #: A newcomer stops polling after this many polls in a row without a new member, or after this many polls in total.
 QUIET_POLLS: Final = 2
 POLLS_MAX: Final = 16
@@ -94,7 +96,11 @@ class CatchUp:
             self.stop()
             return
         state = self._state
-        intervals = max(POLL_INTERVALS_MIN, POLL_INTERVALS_PER_MEMBER * len(state.table)) * (1 + self._quiet_poll_count)
+        member_count = len(state.table)
+        if state.endpoint in state.seeds:
+            # The crowds of different seeds learn of each other through these polls, and would wait for two more delays.
+            member_count = min(member_count, len(state.seeds))
+        intervals = max(POLL_INTERVALS_MIN, POLL_INTERVALS_PER_MEMBER * member_count) * (1 + self._quiet_poll_count)
         intervals += deadline_fraction * POLL_DEADLINE_FACTOR * 2  # about as long as the reply took
         seconds = min(intervals, POLL_INTERVALS_MAX) * state.table.local.interval_seconds
-        self.due = state.now.monotonic + seconds * self._rng.uniform(0.5, 1.5)
+        self.due = state.now.monotonic + seconds * self._rng.uniform(1 - POLL_JITTER, 1 + POLL_JITTER)
