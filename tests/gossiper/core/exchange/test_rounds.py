@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from engine_cluster import Cluster, make_monitored_cluster
-from scripted_peers import GENERATION, ScriptedNode, build_sender, build_state, list_peers
+from scripted_peers import GENERATION, LOCAL, ScriptedNode, build_sender, build_state, list_peers
 
 from gossiper.core.detection.local_health import LocalHealth
 from gossiper.core.exchange.catch_up import POLLS_MAX, QUIET_POLLS
@@ -140,9 +140,9 @@ def test_no_step_of_an_idle_round_visits_every_member() -> None:
 class Newcomer(ScriptedNode):
     """A node that joins through `FIRST_PEER`, which reports one more member in each of its first `news_count` ACKs."""
 
-    def __init__(self, news_count: int, size: int = 30) -> None:
+    def __init__(self, news_count: int, size: int = 30, **settings: Any) -> None:
         self.news = [build_state(f"127.2.0.{host + 1}:7000", verdict=1) for host in range(news_count)]
-        super().__init__(size, polled_peer=FIRST_PEER)
+        super().__init__(size, polled_peer=FIRST_PEER, **settings)
 
     def respond(self, peer: str, request: Request) -> Reply:
         reply = super().respond(peer, request)
@@ -174,9 +174,39 @@ def test_delay_between_polls_grows_with_the_cluster() -> None:
     assert 0.1 <= min(small) <= max(small) < 2 <= min(large)
 
 
+def test_seed_that_joins_polls_quickly_in_a_large_cluster() -> None:
+    assert Newcomer(3, 400, seeds=(LOCAL, FIRST_PEER)).list_poll_times()[-1] < 2
+
+
 def test_rounds_do_not_call_the_peer_that_is_being_polled() -> None:
     node = ScriptedNode(1, polled_peer=FIRST_PEER, seeds=(FIRST_PEER,))
     assert [node.engine.schedule.start_round() for _ in range(IDLE_ROUNDS)] == [[]] * IDLE_ROUNDS
+
+
+def test_newcomer_calls_nobody_else_until_it_has_caught_up() -> None:
+    node = Newcomer(100)
+    # The seed has yet to admit these members, and this node is a monitor of some.
+    node.news = [replace(state, verdict=0) for state in node.news]
+    for host in range(1, 41):
+        node.apply(f"127.3.0.{host}:7000")
+    last_poll_time = node.list_poll_times()[-1]
+    sends = [*node.list_sends(GossipDigestSyn), *node.list_sends(EchoRequest)]
+    assert {peer for time, peer, _ in sends if time < last_poll_time} == {FIRST_PEER}
+
+
+def test_newcomer_without_monitors_gossips_heartbeats_while_it_polls() -> None:
+    node = ScriptedNode(3, polled_peer=FIRST_PEER, failure_detection="heartbeats")
+    for peer in node.peers:
+        node.state.peers.record_probe_reply(node.get_member(peer), 0)
+    peers = {peer for _ in range(20) for peer in node.engine.schedule.start_round()}
+    assert peers == set(list_peers(3)) - {FIRST_PEER}
+
+
+def test_newcomer_does_not_wait_for_the_poll_of_a_peer_that_is_down() -> None:
+    node = Newcomer(100)
+    node.silent.add(FIRST_PEER)
+    node.convict(FIRST_PEER)
+    assert set(list_exchanges(node, 1.5)) - {FIRST_PEER}
 
 
 def test_newcomer_stops_polling_a_peer_that_fails() -> None:
