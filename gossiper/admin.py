@@ -207,7 +207,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     @_operation
     async def Leave(self, request: admin_pb2.LeaveRequest) -> admin_pb2.LeaveResponse:  # noqa: N802
-        """Leave the cluster permanently."""
+        """Leave the cluster."""
         _check_timeout(request.timeout_seconds)
         self._check_can_leave()
         status = self._get_local_view().status
@@ -240,7 +240,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     @_operation
     async def Remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:  # noqa: N802
-        """Permanently remove a dead node from the cluster."""
+        """Remove a dead node from the cluster."""
         return await self._remove(request)
 
     async def _remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:
@@ -251,7 +251,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     @_operation
     async def Assassinate(self, request: admin_pb2.AssassinateRequest) -> admin_pb2.AssassinateResponse:  # noqa: N802
-        """Permanently remove an endpoint without contacting it."""
+        """Remove an endpoint without contacting it."""
         endpoint = canonical_endpoint(request.endpoint)
         self._check_can_assassinate(endpoint)
         self._node.assassinate(endpoint, force=request.force)

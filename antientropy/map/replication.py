@@ -69,8 +69,6 @@ _FIRST_CALL_SECONDS: Final = 1.0
 #: The prefix of the gossip key that announces a map, and its value: the name, the root and the weight.
 _KEY_PREFIX: Final = "OPEN_MAP_"
 _ANNOUNCEMENT_PATTERN: Final = re.compile(r"[^,]+,(?P<root>[0-9a-f]*),(?P<weight>[0-9a-f]+)")
-#: The number of peers that a message names.
-_NAMED_PEERS_MAX: Final = 3
 #: The size up to which waiting chunks are pushed in one call.
 _PUSH_BYTES: Final = 256 * 1024
 
@@ -252,7 +250,7 @@ class MapReplicator:
 
     async def _sync_file(self) -> None:
         try:
-            await in_thread(self._worker, self.table.sync_file)
+            await in_thread(self._worker, partial(self.table.sync_file, may_create=self.has_caught_up))
         except MapError as error:
             # Reads stay current, and the next round tries again.
             self._count("save_failures")
@@ -362,6 +360,7 @@ class MapReplicator:
                 await asyncio.sleep(interval_seconds / 4)
             await self._publish_root()
             self.has_caught_up = True
+            await self._sync_file()
             release_readiness()
 
     async def _try_to_copy(self, seconds: float, on_progress: Callable[[], None]) -> bool:
@@ -379,13 +378,17 @@ class MapReplicator:
                 continue
             try:
                 if isinstance(reply, BaseException):
-                    raise reply
+                    raise reply  # noqa: TRY301 - it is handled like a failure of the pull
                 await self._pull(peer, reply, on_progress)
                 del missed[peer]
                 has_full_copy |= reply.has_caught_up
             except (CallError, PeerMessageError) as error:
                 self._count("repairs", outcome="failed")
                 self._log_limiter.log(logger, logging.INFO, peer, "map %s: cannot copy: %s", self._name, error)
+            except NotRunningError:
+                raise
+            except Exception:  # Without another attempt, the member would never become ready.
+                logger.exception("internal_error map=%s", self._name)
         await self._sync_file()
         failed = [holder for holder in missed.values() if holder.view.alive]
         if has_full_copy:

@@ -7,8 +7,8 @@ These invariants hold:
 2. A local write has a higher version than the row that it replaces, whatever the clock says.
 3. A local write is saved before anybody can read it. If it cannot be saved, it has not happened.
 4. Limits on the size of the map apply only to local writes. Otherwise two sides of a partition might never converge.
-5. Until its member has joined a cluster, a map without a file rejects writes and creates no file. Otherwise an
-   application that finds it empty would replace the cluster's values with defaults, in this run or the next.
+5. Until its member has joined a cluster, a map without a file rejects writes. Otherwise an application that finds it
+   empty would replace the cluster's values with defaults. Only a finished copy or a local write creates the file.
 
 One worker thread calls all methods. Any thread may read ``values``, ``weight`` and ``root``.
 """
@@ -147,7 +147,7 @@ class MapTable:
     def open(self) -> None:
         """Build the Merkle tree, and load the file. Raise ``MapError`` if it cannot be read or created."""
         self._replica.open()
-        self._load_new_rows()
+        self._load_new_rows(may_create=False)
         if self._file is not None and not self._file.is_open:
             self._file.check_directory()
 
@@ -161,8 +161,9 @@ class MapTable:
 
     def write(self, entries: Mapping[bytes, bytes], now_seconds: float) -> None:
         """Save and apply a local write, or raise ``MapError`` and change nothing. An empty value deletes its key."""
-        has_joined = self._has_joined()  # If this is True, the next line opens the file or raises.
-        self._load_new_rows()  # A write to a file that is known to be damaged would be lost at the next start.
+        has_joined = self._has_joined()
+        # A write to a file that is known to be damaged would be lost at the next start.
+        self._load_new_rows(may_create=has_joined)
         if not has_joined and (self._file is None or not self._file.is_open):
             raise MapError(
                 "not_joined",
@@ -207,17 +208,17 @@ class MapTable:
             self._unsaved.update(winners)
         return rows
 
-    def sync_file(self) -> None:
+    def sync_file(self, *, may_create: bool) -> None:
         """Load what other processes have saved, and save what only peers have sent. This may raise ``MapError``."""
-        self._load_new_rows()
+        self._load_new_rows(may_create=may_create)
         if self._file is not None and self._file.is_open and self._unsaved:
             self._file.save(self._unsaved.values())
             self._unsaved.clear()
 
-    def _load_new_rows(self) -> None:
+    def _load_new_rows(self, *, may_create: bool) -> None:
         if self._file is None:
             return
-        self._file.open(may_create=self._has_joined())
+        self._file.open(may_create=may_create)
         if not self._file.is_open:
             return
         # A process may have been killed between saving a write and pushing it.

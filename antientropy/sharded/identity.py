@@ -1,20 +1,21 @@
 """Decides whether a node may use its host ID and its address. Gossip accepts any node, so only the store protects rows.
 
 A starting node fetches the rosters of its peers before it opens its own. Until then it sends no roster and serves no
-call, so a node that is rejected changes nothing. It is rejected in these cases:
+call, so a node that is rejected changes no roster and no row. It is rejected in these cases:
 
 1. Another node runs with its host ID or at its address. A copy of a directory would otherwise displace the original.
 2. It was removed or replaced, and has rows, which could resurrect deleted ones. Without rows, it needs ``rejoin``.
 3. It is to replace a member that is unknown or running, or most members do not reply. Both sides of a network partition
    could otherwise replace each other.
 
-A node that finds no trace of a running original has moved. If the original turns out to be running after all, it stops,
-because it lacks the writes that its successor has acknowledged. It does so only if the successor itself replies.
+A node that finds no trace of a running original has moved. If both turn out to be running after all, the one that
+started earlier stops. It does so only if the other itself replies.
 """
 
 from __future__ import annotations
 
 import asyncio
+import uuid
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -74,7 +75,7 @@ class Identity:
         self._ring, self._gossiper, self._service = ring, gossiper, service
         (self._keyspace,) = service.keyspaces
         self._needs_majority, self._rejoin = not replace_without_majority, rejoin
-        self.target = replace.lower() if replace else None
+        self.target = _normalize_name(replace) if replace else None
         """The host ID or the endpoint of the member to replace, or None."""
         self.is_new = False
         """Whether neither the local files nor a peer knew of an earlier run of this node."""
@@ -137,9 +138,9 @@ class Identity:
             reports = await self._fetch_all(self._list_endpoints(stored))
             known = _combine_rosters(stored, reports)
             self.is_new = not has_run_before and host_id not in known.members
-            if error := self._find_running_original(reports) or self._find_removal(stored, known):
+            if error := self._find_conflicting_reply(reports) or self._find_removal(stored, known):
                 await self._reject(error, known)
-            obstacle = self._find_live_original(known, reports) or self._find_replacement_obstacle(known, reports)
+            obstacle = self._find_suspected_conflict(known, reports) or self._find_replacement_obstacle(known, reports)
             if not obstacle:
                 break
             if now() >= deadline:
@@ -167,7 +168,7 @@ class Identity:
                 await self._gossiper.leave(timeout_seconds=_TIMEOUT_SECONDS)
         raise ClusterError(reason)
 
-    def _find_running_original(self, reports: Iterable[_Report]) -> str:
+    def _find_conflicting_reply(self, reports: Iterable[_Report]) -> str:
         """Return an error if a node has replied that has this node's host ID or address."""
         for other in (report.member for report in reports):
             if other.host_id == self._gossiper.host_id:
@@ -176,7 +177,7 @@ class Identity:
                 return f"the node {other.host_id} is running at {other.endpoint}; give each node its own address"
         return ""
 
-    def _find_live_original(self, known: Roster, reports: list[_Report]) -> str:
+    def _find_suspected_conflict(self, known: Roster, reports: list[_Report]) -> str:
         """Return an error if peers may reach another node with this host ID or address. It may have just crashed."""
         host_id, endpoint = self._gossiper.host_id, self._gossiper.endpoint
         if others := self._find_live_endpoints(host_id, known, reports):
@@ -251,7 +252,7 @@ class Identity:
         gossiper, host_id = self._gossiper, self._gossiper.host_id
         local, listed, old = stored.members.get(host_id), known.members.get(host_id), self._find_target(known)
         # The setting may stay in place after a replacement, which has the placement key of its predecessor.
-        if listed is not None and old is not None and _get_key(listed) != _get_key(old):
+        if listed is not None and old is not None and listed.position != old.position:
             raise ClusterError(f"cannot replace {self.target}: a member never replaces another; start a new node")
         if local is not None and (any(local.partitions) or not (self._rejoin or known.is_removed(local))):
             return local
@@ -266,13 +267,13 @@ class Identity:
         if listed is not None:
             # An emptied store keeps its partitions, unless that would make it the replacement of another member.
             others = [member for member in known.members.values() if member is not listed]
-            if any(_get_key(other) == _get_key(listed) and other.last_generation >= listed.joined for other in others):
+            if any(other.position == listed.position and other.last_generation >= listed.joined for other in others):
                 return entry
             return replace(entry, placement_key=listed.placement_key)
         if old is None:
             return entry
         self._predecessor = old
-        return replace(entry, placement_key=_get_key(old), joined=max(entry.joined, old.last_generation + 1))
+        return replace(entry, placement_key=old.position, joined=max(entry.joined, old.last_generation + 1))
 
     # --- running ---
 
@@ -304,8 +305,11 @@ class Identity:
                 ring.notify()
 
 
-def _get_key(member: Member) -> str:
-    return member.placement_key or member.host_id
+def _normalize_name(name: str) -> str:
+    """Return a host ID or an endpoint as the roster spells it."""
+    with suppress(ValueError):
+        return str(uuid.UUID(name))
+    return name.lower()
 
 
 def _combine_rosters(stored: Roster, reports: Iterable[_Report]) -> Roster:

@@ -203,6 +203,7 @@ class ShardedNode:
         self._reporter = Reporter(ring, handoff, replica, gossiper=gossiper, store=store, service=service)
         self._log_limiter = LogLimiter()
         self._exit_stack = AsyncExitStack()
+        self._start_task: asyncio.Task[None] | None = None
         self._stop_task: asyncio.Task[None] | None = None
         service.peer_service.cluster_handlers.update(
             ExchangeRoster=exchange.handle, FetchRoster=identity.handle, Read=replica.read, Write=replica.write
@@ -231,13 +232,20 @@ class ShardedNode:
                 the node is a copy of a running one, or cannot replace the member that ``replace`` names.
             StoreError: The store failed.
         """
+        self._start_task = asyncio.create_task(self._start(), name="antientropy node start")
         try:
-            await self._start_replica()
-            await self._start_tasks()
-            self._start_page()
+            await asyncio.wait([self._start_task])
+            if self._start_task.cancelled():
+                raise ClusterError("the node was stopped while it was starting")  # noqa: TRY301 - stop() must finish
+            self._start_task.result()
         except BaseException:
             await self.stop()
             raise
+
+    async def _start(self) -> None:
+        await self._start_replica()
+        await self._start_tasks()
+        self._start_page()
 
     async def _start_replica(self) -> None:
         stack, service = self._exit_stack, self.repair_service
@@ -283,8 +291,13 @@ class ShardedNode:
         if self._stop_task is None:
             self._commands.is_started = False
             self._ring.notify()
-            self._stop_task = asyncio.create_task(self._exit_stack.aclose(), name="antientropy node stop")
+            self._stop_task = asyncio.create_task(self._stop(), name="antientropy node stop")
         await asyncio.shield(self._stop_task)
+
+    async def _stop(self) -> None:
+        if self._start_task is not None:  # It would otherwise go on to claim a place in the roster.
+            await _cancel_all([self._start_task])
+        await self._exit_stack.aclose()
 
     async def _stop_gossiper(self) -> None:
         with suppress(DeliveryError):  # The gossiper has logged it, and the remaining resources must be released.

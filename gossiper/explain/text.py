@@ -58,7 +58,7 @@ _VERDICT_BY_REASON: Final = {
         "is DOWN: it is running, but its gossip has ended",
         "It was drained or is stopping. Restart it.",
     ),
-    Reason.LEFT: ("has LEFT the cluster permanently", _REJOIN_ADVICE),
+    Reason.LEFT: ("has LEFT the cluster", _REJOIN_ADVICE),
     Reason.SAVED_PEER_ONLY: (
         "is DOWN: no node has reported it since this node started",
         f"Start it again. {_SETTINGS_ADVICE}",
@@ -110,7 +110,7 @@ def format_explanation(explanation: Explanation, width: int = WIDTH_MAX) -> str:
     # A node whose own view may be wrong must not advise the removal of a member that may be healthy.
     has_current_view = explanation.gossip_ended_seconds is None and not _is_isolated(explanation)
     if explanation.host_id and explanation.reason in _REMOVABLE_REASONS and has_current_view:
-        sentences.append(f"To remove it permanently: nodetool removenode {_sanitize(explanation.host_id)}")
+        sentences.append(f"To remove it: nodetool removenode {_sanitize(explanation.host_id)}")
     lines = [line for sentence in sentences for line in textwrap.wrap(sentence, width, break_on_hyphens=False)]
     for title, rows in (
         ([], _build_summary_rows(explanation)),

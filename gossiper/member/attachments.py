@@ -12,6 +12,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 
 from gossiper.errors import NotRunningError
 from gossiper.member.direct_calls import DirectCalls, attaching_to
+from gossiper.member.progress import STALL_SECONDS_MAX, START_SECONDS_MAX
 from gossiper.member.protocol_loop import ProtocolLoop, run_on_loop
 from gossiper.member.runner import ProtocolRunner
 from peerkit.logs import get_logger
@@ -92,9 +93,8 @@ class Attachments:
                 await self._protocol_loop.run(self._enter_standby)
 
     async def _leave_standby(self) -> None:
-        await self._runner.progress.wait_while_progressing(self._runner.is_prepared)
-        if not self._runner.is_prepared():
-            logger.warning("this member has started, but is not ready: %s", "; ".join(self._runner.preparations))
+        if remaining := await self._runner.wait_prepared(STALL_SECONDS_MAX, START_SECONDS_MAX):
+            logger.warning("this member has started, but is not ready: %s", remaining)
         self._runner.set_standby(is_on_standby=False)
 
     async def _enter_standby(self) -> None:

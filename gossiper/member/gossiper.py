@@ -24,6 +24,7 @@ from gossiper.core.model.messages import Liveness, UserEvent
 from gossiper.errors import (
     CallError,
     DeliveryError,
+    JoinError,
     LifecycleError,
     LocalStateError,
     PublishError,
@@ -210,15 +211,17 @@ class AsyncGossiper(GossiperBase):
         An attachment that calls this waits only for the join.
 
         Raises:
-            JoinError: All seeds reject this member, for example because of another secret, or no member has replied
+            JoinError: All seeds reject this member, for example because of another secret, or there was no progress
                 for ``join_timeout_seconds``. The member keeps trying, so this method can be called again.
             LocalStateError: The data directory cannot be used. The gossiper has stopped.
             NotRunningError: The gossiper has not been started, or has stopped.
         """
         await self._loop.run(self._runner.wait_joined)
-        if attaching_to.get() is not self._calls:
-            await self._loop.run(self._runner.progress.wait, self._runner.is_prepared)
-            self._runner.check_running()
+        if attaching_to.get() is self._calls:
+            return
+        if remaining := await self._loop.run(self._runner.wait_prepared, self.config.search_timeout_seconds):
+            raise JoinError(f"this member has joined, but makes no progress in {remaining}")
+        self._runner.check_running()
 
     def _stop_at_exit(self, owner_pid: int) -> None:
         if os.getpid() == owner_pid:  # a forked child must not stop its parent's gossiper
@@ -576,7 +579,7 @@ class AsyncGossiper(GossiperBase):
 
     @_in_protocol_loop
     async def leave(self, *, timeout_seconds: float = 10.0) -> LeaveReport:
-        """Leave the cluster permanently: notify all live peers, wait for them to confirm, and end gossip.
+        """Leave the cluster: notify all live peers, wait for them to confirm, and end gossip.
 
         Canceling the call while it waits does not undo the departure.
 

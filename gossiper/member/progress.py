@@ -35,14 +35,16 @@ class StartupProgress:
         while not is_done():
             await self._changed.wait()
 
-    async def wait_while_progressing(self, is_done: Callable[[], bool]) -> None:
-        """Wait until ``is_done`` returns True, or the start must continue in the background."""
-        deadline = self._started_at
-        while not is_done() and deadline < self._compute_deadline():
-            deadline = self._compute_deadline()
+    async def wait_while_progressing(
+        self, is_done: Callable[[], bool], stall_seconds: float, seconds_max: float
+    ) -> None:
+        """Wait for ``is_done``, until ``stall_seconds`` after the last progress or ``seconds_max`` after the start."""
+        expired_at = self._started_at
+        while not is_done():
+            deadline = min(self._progressed_at + stall_seconds, self._started_at + seconds_max)
+            if deadline <= expired_at:
+                return
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
                     await self.wait(is_done)
-
-    def _compute_deadline(self) -> float:
-        return min(self._progressed_at + STALL_SECONDS_MAX, self._started_at + START_SECONDS_MAX)
+            expired_at = deadline

@@ -133,7 +133,7 @@ class GossipAdminServiceServicer(object):
         INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
         An operation that has started continues even if the client disconnects.
 
-        Leaves the cluster permanently. The process keeps running without gossip.
+        Leaves the cluster. The process keeps running without gossip.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -147,14 +147,14 @@ class GossipAdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Remove(self, request, context):
-        """Permanently removes a dead node.
+        """Removes a dead node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Assassinate(self, request, context):
-        """Permanently removes an endpoint without contacting it.
+        """Removes an endpoint without contacting it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

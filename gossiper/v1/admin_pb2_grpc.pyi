@@ -46,14 +46,14 @@ class GossipAdminServiceStub:
     INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
     An operation that has started continues even if the client disconnects.
 
-    Leaves the cluster permanently. The process keeps running without gossip.
+    Leaves the cluster. The process keeps running without gossip.
     """
     Drain: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DrainRequest, _admin_pb2.DrainResponse]
     """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted."""
     Remove: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RemoveRequest, _admin_pb2.RemoveResponse]
-    """Permanently removes a dead node."""
+    """Removes a dead node."""
     Assassinate: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AssassinateRequest, _admin_pb2.AssassinateResponse]
-    """Permanently removes an endpoint without contacting it."""
+    """Removes an endpoint without contacting it."""
     ReloadSeeds: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReloadSeedsRequest, _admin_pb2.ReloadSeedsResponse]
     """Reloads all seed files and DNS names."""
     Broadcast: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BroadcastRequest, _admin_pb2.BroadcastResponse]
@@ -77,14 +77,14 @@ class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
     INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
     An operation that has started continues even if the client disconnects.
 
-    Leaves the cluster permanently. The process keeps running without gossip.
+    Leaves the cluster. The process keeps running without gossip.
     """
     Drain: _aio.UnaryUnaryMultiCallable[_admin_pb2.DrainRequest, _admin_pb2.DrainResponse]  # type: ignore[assignment]
     """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted."""
     Remove: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveRequest, _admin_pb2.RemoveResponse]  # type: ignore[assignment]
-    """Permanently removes a dead node."""
+    """Removes a dead node."""
     Assassinate: _aio.UnaryUnaryMultiCallable[_admin_pb2.AssassinateRequest, _admin_pb2.AssassinateResponse]  # type: ignore[assignment]
-    """Permanently removes an endpoint without contacting it."""
+    """Removes an endpoint without contacting it."""
     ReloadSeeds: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReloadSeedsRequest, _admin_pb2.ReloadSeedsResponse]  # type: ignore[assignment]
     """Reloads all seed files and DNS names."""
     Broadcast: _aio.UnaryUnaryMultiCallable[_admin_pb2.BroadcastRequest, _admin_pb2.BroadcastResponse]  # type: ignore[assignment]
@@ -141,7 +141,7 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
         An operation that has started continues even if the client disconnects.
 
-        Leaves the cluster permanently. The process keeps running without gossip.
+        Leaves the cluster. The process keeps running without gossip.
         """
 
     @_abc_1.abstractmethod
@@ -158,7 +158,7 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RemoveRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RemoveResponse, _abc.Awaitable[_admin_pb2.RemoveResponse]]:
-        """Permanently removes a dead node."""
+        """Removes a dead node."""
 
     @_abc_1.abstractmethod
     def Assassinate(
@@ -166,7 +166,7 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.AssassinateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.AssassinateResponse, _abc.Awaitable[_admin_pb2.AssassinateResponse]]:
-        """Permanently removes an endpoint without contacting it."""
+        """Removes an endpoint without contacting it."""
 
     @_abc_1.abstractmethod
     def ReloadSeeds(

@@ -138,6 +138,11 @@ class Member:
         return self.joined, self.sequence, -self.generation
 
     @property
+    def position(self) -> str:
+        """The name by which partitions are assigned to this member. A replacement has that of its predecessor."""
+        return self.placement_key or self.host_id
+
+    @property
     def last_generation(self) -> int:
         """The generation that a removal of this member must name."""
         # A member that has lost its saved generation while its clock was set back restarts below ``joined``.
@@ -230,7 +235,7 @@ class Roster:
     def owners(self) -> tuple[tuple[str, ...], ...]:
         """The host IDs of the owners of each partition, with the primary first."""
         candidates = frozenset(
-            Candidate(member.host_id, member.placement_key or member.host_id, (member.datacenter, member.rack))
+            Candidate(member.host_id, member.position, (member.datacenter, member.rack))
             for member in self.staying_members
         )
         return assign_owners(candidates, max(self.factors))
@@ -363,7 +368,7 @@ def take_over_placement(roster: Roster, host_id: str) -> Member:
     if local.placement_key or not earlier:
         return local
     last = max(earlier, key=lambda member: member.last_generation)
-    return replace(local, placement_key=last.placement_key or last.host_id)
+    return replace(local, placement_key=last.position)
 
 
 def find_replaced_members(roster: Roster) -> list[Member]:
@@ -373,8 +378,7 @@ def find_replaced_members(roster: Roster) -> list[Member]:
         member
         for member in roster.members.values()
         for successor in successors
-        if successor.placement_key == (member.placement_key or member.host_id)
-        and member.last_generation < successor.joined
+        if successor.placement_key == member.position and member.last_generation < successor.joined
     ]
 
 

@@ -5,7 +5,7 @@
   need every round.
 * While it is catching up (see ``catch_up``), it only polls, unless heartbeats are gossiped.
 * Seeds and members that are down are contacted occasionally, so that partitions heal and separate clusters merge.
-  Members that announced their stop are contacted rarely, and never instead of one that may be cut off.
+  Members that announced their stop are contacted rarely unless they are seeds, which must be found before they lead.
 * A seed host on which no member is alive is searched in every round, because its processes may have other ports by now.
   After a pause, a seed searches its own host once too.
 

@@ -27,6 +27,10 @@ class PeerClocks:
         """Record that the local clock is ``ahead_seconds`` ahead of that of ``peer``."""
         self._offsets[peer] = ahead_seconds
 
+    def forget(self, peer: str) -> None:
+        """Forget the clock of a peer that no longer replies."""
+        del self._offsets[peer]
+
     @property
     def ahead_seconds(self) -> float | None:
         """The median offset, or None if no peer has replied."""

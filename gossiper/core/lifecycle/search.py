@@ -9,6 +9,7 @@ Source: Cassandra's ``Gossiper.doShadowRound``.
 from __future__ import annotations
 
 import math
+from collections import deque
 from dataclasses import replace
 from typing import Final
 
@@ -41,6 +42,7 @@ from gossiper.core.model.versions import to_wait_seconds
 from gossiper.core.state.cluster import ClusterState
 from gossiper.core.state.quarantine import PLACEHOLDER_HEARTBEAT
 from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED, PeerProtocolError
+from gossiper.limits import ENDPOINTS_MAX
 
 #: The number of intervals to wait for a node to start at an address that refuses connections.
 ABSENT_PEER_WAIT_INTERVALS: Final = 10
@@ -82,6 +84,7 @@ class Search:
         self._timeout_seconds = timeout_seconds
         self._interval_seconds = state.table.local.interval_seconds
         self._seed_errors: tuple[str, ...] = ()
+        self._has_read_all_seeds = False
         self._started_at = math.inf
         """The time at which the seeds became known."""
         self._source: str | None = None
@@ -89,7 +92,7 @@ class Search:
         self._progressed_at = -math.inf
         """The time of the last incomplete ACK that brought something new."""
         self._last_syn_ms = 0
-        self._looped_syns_ms: set[int] = set()
+        self._looped_syns_ms = deque[int](maxlen=ENDPOINTS_MAX)
         """The timestamps of this node's own SYNs that were routed back to it."""
 
     @property
@@ -102,8 +105,9 @@ class Search:
         was_seed = targets.is_seed
         targets.set_seeds(seeds, is_complete=not errors)
         # Otherwise a node that discovers its seeds late, or itself among them, would found a cluster without asking.
-        is_discovery = targets.is_seed != was_seed or (self._seed_errors and targets.seeds and not errors)
-        if self._started_at == math.inf or is_discovery:
+        is_first_lookup = not (errors or self._has_read_all_seeds)
+        self._has_read_all_seeds |= not errors
+        if self._started_at == math.inf or is_first_lookup or targets.is_seed != was_seed:
             self.progress_count += 1
             self._started_at = self._state.now.monotonic
         self._seed_errors = errors
@@ -158,7 +162,7 @@ class Search:
         if self.is_finished or not is_starting or not isinstance(request, GossipDigestSyn):
             raise PeerProtocolError("not_running", "this node is starting")
         if is_own_address:
-            self._looped_syns_ms.add(request.as_of_ms)
+            self._looped_syns_ms.append(request.as_of_ms)
         elif sender.endpoint in self.targets.seeds:
             self.targets.record_starting(sender.endpoint, sender.endpoint)
         return [SendReply(GossipDigestAck(self._state.sender, self._state.now.wall_ms))]
@@ -177,7 +181,7 @@ class Search:
         if endpoint == state.endpoint:
             detail = f"another starting node also advertises {endpoint}"
             return self._handle_failure(SendFailed(peer, syn, "own_endpoint", detail, is_permanent=True))
-        self.clocks.record(endpoint, state.now.wall - ack.as_of_ms / 1000)
+        self.clocks.record(peer, state.now.wall - ack.as_of_ms / 1000)
         if ack.sender.generation == STARTUP_GENERATION:
             self.targets.record_starting(peer, endpoint)
             return []
@@ -206,6 +210,9 @@ class Search:
         peer, effects = failure.peer, list[Effect]()
         if self._source == peer:
             self._source = None
+        if peer in self.clocks:  # A peer with a wrong clock must not hold this node up after it has gone.
+            self.clocks.forget(peer)
+            self.has_view = False
         if peer not in self.targets.outcomes and failure.reason != "deadline":
             self.progress_count += 1
         if self.targets.record_failure(failure):
@@ -274,7 +281,7 @@ class Search:
 
     @property
     def is_rejected(self) -> bool:
-        """Whether this node cannot join until somebody corrects a setting or a clock."""
+        """Whether a setting or a clock keeps this node out. A seed that others reject still founds at its timeout."""
         if self.is_finished:
             return False
         if not self.clocks.format_error():
@@ -360,4 +367,6 @@ class Search:
         refusing_peers = [peer for peer, outcome in targets.outcomes.items() if outcome.reason == CONNECTION_REFUSED]
         if refusing_peers := [peer for peer in refusing_peers if not targets.is_on_local_host(peer)]:
             parts.append(f"{format_port_ranges(refusing_peers)}, which refused the connection")
+        if self._is_rejected_by_all():
+            parts.append("the other seeds, which reject this node")
         return ", and without ".join(parts)

@@ -83,6 +83,10 @@ class Targets:
         endpoint = self._state.endpoint
         self.seeds = tuple(seed for seed in seeds if seed != endpoint and self._self_contacts[seed] < SELF_CONTACTS_MAX)
         self.is_seed |= endpoint in seeds or (is_complete and not seeds)
+        # A name may resolve to other pods every day, for as long as the search lasts.
+        for peer in self.outcomes.keys() - {*self.seeds, *self.former_peers, *self.siblings}:
+            del self.outcomes[peer]
+            self.starting.pop(peer, None)
         local_seeds = frozenset(filter(self.is_on_local_host, self.seeds))
         self._scanned = frozenset(self.siblings) - local_seeds
         if self.is_seed and len(local_seeds) > SEEDS_WITHOUT_SCAN_MAX:
@@ -183,6 +187,7 @@ class Targets:
             peer in self._scanned and not failure.is_permanent and failure.reason in {"deadline", "unavailable"}
         )
         self.outcomes[peer] = Outcome(failure.reason, failure.detail, failure.is_permanent or is_skipped)
-        if is_skipped:
-            self.skipped[peer] = None
-        return is_skipped
+        if not is_skipped or peer in self.skipped:
+            return False
+        self.skipped[peer] = None
+        return True

@@ -12,8 +12,8 @@ STATUS          value                   meaning
 (none)          key absent              not a member: a client, or a node that has just started
 BOOT            BOOT                    joining, and not a member yet
 NORMAL          NORMAL                  a member
-LEAVING         LEAVING                 about to leave permanently
-LEFT            LEFT,expire_ms          has left permanently
+LEAVING         LEAVING                 about to leave
+LEFT            LEFT,expire_ms          has left
 shutdown        shutdown,true           has stopped, and may restart
 removed         removed,host_id,exp_ms  removed by an operator
 ==============  ======================  ============================================================
@@ -148,7 +148,7 @@ def format_health(*, serving: bool, reason: str) -> str:
 
 
 def format_left_status(wall_seconds: float) -> str:
-    """Return the STATUS value for a node that leaves permanently at ``wall_seconds``."""
+    """Return the STATUS value for a node that leaves at ``wall_seconds``."""
     return f"{Status.LEFT},{round((wall_seconds + GONE_EXPIRE_SECONDS) * 1000)}"
 
 

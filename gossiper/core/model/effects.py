@@ -144,7 +144,7 @@ class HealthChangeRequested:
 
 @dataclass(slots=True)
 class LeaveRequested:
-    """A request to leave the cluster permanently."""
+    """A request to leave the cluster."""
 
 
 @dataclass(slots=True)

@@ -217,7 +217,7 @@ class StateChanged:
 
 @dataclass(frozen=True, slots=True)
 class EndpointLeft:
-    """An endpoint left the cluster permanently. ``EndpointForgotten`` follows within three days.
+    """An endpoint left the cluster. ``EndpointForgotten`` follows within three days.
 
     Attributes:
         endpoint: The ``host:port`` address of the endpoint.

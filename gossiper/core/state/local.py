@@ -205,7 +205,7 @@ class LocalEndpoint:
         if removed_by is not None:
             reason = (
                 f"this node is still running, but an operator removed it via the node with host id {removed_by}. To "
-                "remove it permanently, run `nodetool decommission` on it"
+                "remove it, run `nodetool decommission` on it"
             )
             return self._supersede_generation(claim.generation, reason)
         return self._supersede_generation(claim.generation)

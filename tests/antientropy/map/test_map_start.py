@@ -242,3 +242,14 @@ async def test_writes_start_no_rumours(world: World) -> None:
     assert "rumour" not in kinds
     await source.member.publish({"loud": "1"})
     await world.cluster.wait_until(lambda: "rumour" in kinds)
+
+
+@in_world
+async def test_interrupted_copy_leaves_no_file_that_would_admit_defaults(world: World) -> None:
+    source = await world.start_source({"key": 1})
+    source.block()
+    await world.cluster.stop((await world.start(B, "data")).member)
+    world.cluster.partition(B, [A, SEED])
+    restarted = await world.start(B, "data")
+    with pytest.raises(MapError, match="joined"):
+        await restarted.flags.set("key", "default")

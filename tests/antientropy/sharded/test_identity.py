@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from unittest.mock import patch
 
 import pytest
 from machines import Machines, on_machines
 
+from antientropy import ShardedNode
 from antientropy.errors import ClusterError
 from gossiper.testing import Fault, FaultKind
 
@@ -223,3 +225,18 @@ async def test_decommissioned_node_needs_rejoin_even_if_it_is_alone(nodes: Machi
     await nodes.stop(1, 2, 3, 4)
     with pytest.raises(ClusterError, match="rejoin"):
         await nodes.start(1)
+
+
+@on_machines
+async def test_replacement_that_is_stopped_while_it_starts_replaces_nobody(nodes: Machines) -> None:
+    await create_cluster(nodes)
+    await nodes.crash(3)
+    endpoints = dict(nodes[1].roster.endpoints)
+    with patch.object(ShardedNode, "start", autospec=True, side_effect=ShardedNode.start) as start:
+        task = asyncio.create_task(nodes.start(4, replace=nodes.machine(3).host_id))
+        await asyncio.sleep(5)
+    await start.call_args.args[0].stop()
+    with pytest.raises(ClusterError, match="stopped"):
+        await task
+    await asyncio.sleep(30)
+    assert nodes[1].roster.endpoints == endpoints

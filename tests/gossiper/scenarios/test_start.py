@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from members import Members, cluster_of
@@ -22,6 +23,7 @@ from gossiper import (
     UserEvent,
     format_explanation,
 )
+from gossiper.core.model.versions import Now
 from gossiper.member.persistence import MemberFiles
 
 SEED, OTHER = "127.0.1.1:7000", "127.0.1.2:7000"
@@ -251,3 +253,55 @@ async def test_member_that_joins_late_is_not_ready_before_it_has_caught_up(clust
     await cluster.converged()
     assert "filling the cache" in node.not_ready_reason()
     assert len(seed.members(serving=True)) == 1
+
+
+@cluster_of(1)
+async def test_wait_names_an_attachment_that_makes_no_progress(cluster: Members) -> None:
+    with pytest.raises(JoinError, match="filling the cache"):
+        await cluster.start_node(setup=catch_up_in_steps([1000]))
+
+
+# -- founding ---------------------------------------------------------------------------------------------------------
+
+
+@cluster_of(0)
+async def test_seed_that_is_rejected_founds_with_a_warning(cluster: Members, caplog: pytest.LogCaptureFixture) -> None:
+    await cluster.start_node(SEED, cluster_name="typo")
+    node = await cluster.start_node(OTHER, seeds=(SEED, OTHER), wait=False)
+    await asyncio.sleep(29)
+    assert not node.has_joined
+    await cluster.wait_until(lambda: node.has_joined, 2)
+    assert "which reject this node" in caplog.text
+
+
+@cluster_of(0)
+async def test_peer_with_a_wrong_clock_holds_a_seed_up_only_while_it_runs(cluster: Members) -> None:
+    peer = await cluster.start_node(OTHER, clock=lambda: Now(now(), 1e6 + now()))
+    node = await cluster.start_node(SEED, seeds=(SEED, OTHER), wait=False)
+    assert "clock" in node.not_ready_reason()
+    await cluster.stop(peer)
+    await cluster.wait_until(lambda: node.has_joined, 30)
+
+
+@cluster_of(0)
+async def test_flapping_source_of_seeds_does_not_extend_the_timeout(cluster: Members, tmp_path: Path) -> None:
+    source = tmp_path / "seeds"
+    source.write_text(OTHER)
+    cluster.partition(SEED, OTHER)
+    node = await cluster.start_node(SEED, seeds=(SEED, f"file:{source}"), wait=False)
+    source.unlink()
+    await asyncio.sleep(15)
+    source.write_text(OTHER)
+    await cluster.wait_until(lambda: node.has_joined, 15)
+
+
+@cluster_of(0)
+async def test_unusable_directory_fails_the_start_although_the_seed_is_away(
+    cluster: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster.stop(await cluster.start_node(OTHER))
+    with pytest.raises(LocalStateError, match="host id"):
+        await start_without_seed(cluster, host_id="0" * 32)
+    monkeypatch.setattr("tempfile.TemporaryFile", Mock(side_effect=OSError(28, "No space left on device")))
+    with pytest.raises(LocalStateError, match="space"):
+        await start_without_seed(cluster)
