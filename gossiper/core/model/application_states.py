@@ -106,8 +106,6 @@ TRANSITIONS: Final = MappingProxyType(
 #: The statuses of a node that is not a member yet. It is forgotten after a period of silence, like Cassandra's fat
 #: clients and failed bootstraps.
 GUEST_STATUSES: Final = frozenset({Status.NONE, Status.BOOT})
-#: The statuses in which a generation may start.
-INITIAL_STATUSES: Final = GUEST_STATUSES | {Status.NORMAL}
 #: The statuses of a former member (Cassandra's DEAD_STATES). It is never chosen for gossip, and is forgotten at the
 #: expiry time in its STATUS value.
 GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVED})

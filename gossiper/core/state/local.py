@@ -21,7 +21,6 @@ from collections.abc import Mapping
 from typing import Final
 
 from gossiper.core.model.application_states import (
-    INITIAL_STATUSES,
     KEY_SYNTAX,
     MANAGED_KEYS,
     STOPPED_STATUSES,
@@ -114,18 +113,9 @@ class LocalEndpoint:
 
     # -- generations -------------------------------------------------------------------------------------------------
 
-    def start(self, generation: int, values: Mapping[str, str | None]) -> None:
-        """Start a generation that is already persisted, and publish ``values`` in it.
-
-        Raises:
-            PublishError: If a key or value is invalid.
-            LifecycleError: If ``values`` has a status in which a generation cannot start.
-        """
-        status = parse_status(values.get(ApplicationState.STATUS))
-        if status not in INITIAL_STATUSES | {self.status}:
-            expected_statuses = ", ".join(sorted(filter(None, INITIAL_STATUSES)))
-            raise LifecycleError(f"cannot start with status {status}: expected no status or one of {expected_statuses}")
-        check_values(values, {}, managed=True)
+    def start(self, generation: int) -> None:
+        """Start a generation that is already persisted, and publish the current values in it."""
+        values = self.values()
         self._state.start_generation(generation)
         # The generation is a Unix timestamp. Count ticks from that second, so that peers can predict them.
         self._started_at = self._state.now.monotonic - min(1.0, max(0.0, self._state.now.wall - generation))
@@ -134,7 +124,7 @@ class LocalEndpoint:
     def handle_generation_persisted(self, generation: int) -> None:
         """Switch to ``generation`` now that it has been written to disk."""
         if generation > self.generation and self.can_publish:
-            self.start(generation, self.values())
+            self.start(generation)
 
     def handle_persist_failure(self, event: GenerationNotPersisted) -> list[Effect]:
         """Schedule a retry of the failed write. Peers ignore this node until it starts the new generation."""

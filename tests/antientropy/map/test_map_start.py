@@ -60,7 +60,9 @@ class World(NamedTuple):
 
     async def count_warnings(self) -> int:
         await flush_logs()
-        return sum(record.name.startswith("antientropy") for record in self.caplog.records)
+        return sum(
+            record.name.startswith("antientropy") or "behind" in record.message for record in self.caplog.records
+        )
 
 
 def in_world(test: Callable[[World], Awaitable[None]]) -> Callable[..., None]:

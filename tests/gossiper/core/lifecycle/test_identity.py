@@ -7,12 +7,10 @@ from engine_cluster import WALL, Cluster, make_converged_cluster
 
 from gossiper.core.model.application_states import (
     GONE_EXPIRE_SECONDS,
-    INITIAL_STATUSES,
     STOPPED_STATUSES,
     TRANSITIONS,
     Status,
     can_transition,
-    format_left_status,
     parse_expiry_ms,
 )
 from gossiper.core.model.effects import (
@@ -50,7 +48,6 @@ def crash(cluster: Cluster, endpoint: str, rounds: int = 40) -> int:
 def test_transition_table_is_complete() -> None:
     assert set(TRANSITIONS) == set(Status)
     assert all(successors <= set(Status) for successors in TRANSITIONS.values())
-    assert set(Status) >= INITIAL_STATUSES
     for status in STOPPED_STATUSES:
         assert not TRANSITIONS[status], f"{status} should be a final status"
     assert not can_transition("nonsense", "NORMAL")
@@ -66,11 +63,6 @@ def test_status_changes_follow_transition_table(new_status: str) -> None:
         with pytest.raises(LifecycleError):
             cluster.dispatch(B, StatusChangeRequested(new_status))
         assert cluster.engines[B].local.status == "NORMAL"
-
-
-def test_member_cannot_start_with_status_left() -> None:
-    with pytest.raises(LifecycleError, match="LEFT"):
-        Cluster(1).add(B, values={"STATUS": format_left_status(WALL)})
 
 
 def test_expiry_is_absolute_with_fallback_for_missing_or_implausible_values() -> None:

@@ -66,14 +66,14 @@ def block_calls_to_member(cluster: Cluster) -> None:
     assert engine.state.table.local.is_convicted
 
 
-S, C, A, J, M, I = Phase  # noqa: E741 - the initials keep each path on one line
+S, A, J, M, I = Phase  # noqa: E741 - the initials keep each path on one line
 #: Each scenario, and the phases that its node passes through once the network has healed.
 SCENARIOS: dict[Callable[[Cluster], None], list[Phase]] = {
-    join_members: [S, C, J, M],
-    join_members_that_vanish: [S, C, J, M],
+    join_members: [S, J, M],
+    join_members_that_vanish: [S, J, M],
     find_members_late: [S, A, J, M],
     lead_alone_behind_firewall: [S, A, M, I, M],
-    block_calls_to_member: [S, C, J, M, I, M],
+    block_calls_to_member: [S, J, M, I, M],
 }
 
 

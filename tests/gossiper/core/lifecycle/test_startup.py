@@ -124,10 +124,11 @@ def test_lowest_of_seeds_that_start_together_starts_the_cluster() -> None:
     assert caught.value.reason == "not_running", "a node that is about to start must not pass for one that waits"
 
 
-def test_former_member_waits_for_peers_that_refuse() -> None:
-    node = StartingNode(Cluster(0), A, seeds=(A,), saved_peers=save(B))
+@pytest.mark.parametrize(("seed", "seconds"), [(A, 0), (C, 10)])
+def test_former_member_waits_for_peers_that_refuse_unless_it_is_a_seed(seed: str, seconds: int) -> None:
+    node = StartingNode(Cluster(0), A, seeds=(seed,), saved_peers=save(B))
     node.search(CONNECTION_REFUSED)
-    assert node.cluster.time == 10
+    assert node.cluster.time == seconds
 
 
 def test_seed_name_that_leads_only_to_this_node_is_given_up() -> None:
@@ -150,8 +151,7 @@ def test_seed_name_that_also_leads_to_another_node_is_kept() -> None:
 
 
 def test_seeds_that_are_discovered_late_get_the_full_time() -> None:
-    node = StartingNode(Cluster(0))
-    node.handle(SeedsChanged((), ("the name does not resolve",)))
+    node = StartingNode(Cluster(0), seeds=(), seed_errors=("the name does not resolve",))
     node.wait(25)
     node.handle(SeedsChanged((A,)))
     with pytest.raises(JoinError, match=A):
