@@ -137,6 +137,9 @@ class Identity:
             reports = await self._fetch_all(self._list_endpoints(stored))
             known = _combine_rosters(stored, reports)
             self.is_new = not has_run_before and host_id not in known.members
+            # A later start may reach no peer that knows of the removal.
+            if host_id in stored.members and known.is_removed(stored.members[host_id]):
+                await self._ring.save_own_removal(stored, stored.members[host_id])
             if error := self._find_running_original(reports) or self._find_removal(stored, known):
                 await self._reject(error, known)
             obstacle = self._find_live_original(known, reports) or self._find_replacement_obstacle(known, reports)

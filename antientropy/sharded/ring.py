@@ -126,6 +126,16 @@ class Ring:
             raise ClusterError(self._describe_rejection(roster))
         return roster, bool(roster.members) or await in_thread(self._executor, self._marker.exists)
 
+    async def save_own_removal(self, roster: Roster, member: Member) -> None:
+        """Record in the loaded ``roster``, without opening it, that its ``member`` has been removed.
+
+        Raises:
+            StoreError: The store cannot be written.
+        """
+        roster = roster.merge(Roster(removed={member.host_id: member.joined})).with_member(member)
+        data = codec.encode_roster(roster).SerializeToString(deterministic=True)
+        await in_thread(self._executor, self._store.write_metadata, ROSTER_KEY, data)
+
     async def open(self, roster: Roster, member: Member) -> None:
         """Start to use the loaded ``roster``, with ``member`` as the local entry, which is brought up to date.
 

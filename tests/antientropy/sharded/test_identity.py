@@ -8,7 +8,7 @@ import shutil
 import pytest
 from machines import Machines, on_machines
 
-from antientropy.errors import ClusterError
+from antientropy.errors import ClusterError, Reason
 from gossiper.testing import Fault, FaultKind
 
 KEY, VALUE = b"city", b"Paris"
@@ -223,3 +223,16 @@ async def test_decommissioned_node_needs_rejoin_even_if_it_is_alone(nodes: Machi
     await nodes.stop(1, 2, 3, 4)
     with pytest.raises(ClusterError, match="rejoin"):
         await nodes.start(1)
+
+
+@on_machines
+async def test_removed_node_that_starts_alone_stops_when_a_peer_returns(nodes: Machines) -> None:
+    await create_cluster(nodes)
+    await nodes.stop(3)
+    await nodes[1].remove(nodes.machine(3).host_id)
+    await nodes.stop(1, 2)
+    await nodes.start(3)
+    await nodes.start(1, 2)
+    await nodes.wait_until(lambda: "removed" in (nodes[3].failure or ""))
+    assert await nodes.get(3, KEY, local=True) == Reason.STOPPING
+    await assert_are_the_members(nodes, 1, 2)

@@ -104,11 +104,9 @@ async def test_dead_member_keeps_its_partitions_until_it_is_removed(cluster: Sha
     await cluster.settle()
     for _ in range(2):
         await cluster.repair_all()
-    await cluster.start(4)
-    assert "removed" in (await cluster[4].wait_stopped() or "")
-    with fails_with("stopping"):
-        await cluster[4].put(shared_keys[0], b"value")
-    await cluster.kill(4)
+    with pytest.raises(ClusterError, match="removed"):
+        await cluster.start(4)
+    await cluster.kill(1, 2, 3)
     with pytest.raises(ClusterError, match="removed"):
         await cluster.start(4)
     assert [cluster.stores[number].row_count for number in (1, 2, 3)] == [0, 0, 0]
@@ -124,8 +122,8 @@ async def test_removal_of_a_forgotten_member_reaches_the_members_that_were_down(
     await cluster.kill(1)
     await cluster.start(1, 3, 4)
     await cluster.settle()
-    await cluster.start(2)
-    await cluster.wait_until(lambda: "removed" in (cluster[2].failure or ""))
+    with pytest.raises(ClusterError, match="removed"):
+        await cluster.start(2)
 
 
 @pytest.mark.slow
