@@ -10,7 +10,7 @@ import pytest
 from machines import Machines, on_machines
 
 from antientropy import ShardedNode
-from antientropy.errors import ClusterError
+from antientropy.errors import ClusterError, Reason
 from gossiper.testing import Fault, FaultKind
 
 KEY, VALUE = b"city", b"Paris"
@@ -240,3 +240,16 @@ async def test_replacement_that_is_stopped_while_it_starts_replaces_nobody(nodes
         await task
     await asyncio.sleep(30)
     assert nodes[1].roster.endpoints == endpoints
+
+
+@on_machines
+async def test_removed_node_that_starts_alone_stops_when_a_peer_returns(nodes: Machines) -> None:
+    await create_cluster(nodes)
+    await nodes.stop(3)
+    await nodes[1].remove(nodes.machine(3).host_id)
+    await nodes.stop(1, 2)
+    await nodes.start(3)
+    await nodes.start(1, 2)
+    await nodes.wait_until(lambda: "removed" in (nodes[3].failure or ""))
+    assert await nodes.get(3, KEY, local=True) == Reason.STOPPING
+    await assert_are_the_members(nodes, 1, 2)
