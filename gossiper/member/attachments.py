@@ -1,7 +1,7 @@
-"""Starts and stops what is attached to a member, such as a shared map.
+"""Starts and stops what is attached to a member, such as a connection pool.
 
 A member is on *standby* while it has attachments that are not all running. It then publishes that it is not serving,
-owns no keys, and rejects the calls of the application's handlers, which would otherwise find their map closed.
+owns no keys, and rejects the calls of the application's handlers, which would otherwise find their resource closed.
 """
 
 from __future__ import annotations

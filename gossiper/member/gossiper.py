@@ -244,7 +244,7 @@ class AsyncGossiper(GossiperBase):
             arguments.reject_type("factory", factory, "a function")
         if self._runner.has_been_started:
             raise LifecycleError(
-                "cannot attach to a gossiper that has been started; create maps and other attachments before the "
+                "cannot attach to a gossiper that has been started; create its attachments before the "
                 "start, or in the setup function of a test cluster's start_node()"
             )
         self._attachments.add(lambda: factory(self))

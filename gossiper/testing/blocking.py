@@ -76,7 +76,7 @@ class BlockingCluster(ClusterBase[Gossiper]):
         Args:
             endpoint: The ``host:port`` to listen on and advertise in the in-memory network. The default is the first
                 unused endpoint of 10.0.0.1:7000, 10.0.0.2:7000 and so on.
-            setup: A function that receives the gossiper before it starts, for example to create its shared maps.
+            setup: A function that receives the gossiper before it starts, for example to create its attachments.
                 :meth:`restart` calls it again with the new gossiper.
             wait: Whether to wait until the node has joined, as ``wait_joined()`` does.
             **config_changes: :class:`~gossiper.GossipConfig` settings that override those of the cluster.
