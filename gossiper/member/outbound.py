@@ -163,7 +163,7 @@ class OutboundCalls:
         engine = self._engine
         is_starting = engine.lifecycle.is_starting
         try:
-            base_seconds = self._config.exchange_timeout_seconds * engine.catch_up.get_deadline_factor(peer)
+            base_seconds = self._config.exchange_timeout_seconds * engine.catch_up.get_deadline_factor(peer, request)
             timeout_seconds = base_seconds * engine.get_deadline_multiplier(peer)
             if is_starting:  # A seed replies slowly when many nodes start together, so wait until the retry.
                 timeout_seconds = max(timeout_seconds, RETRY_INTERVALS * self._config.interval_seconds)

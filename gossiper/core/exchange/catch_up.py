@@ -16,7 +16,7 @@ from typing import Final
 
 from gossiper.core.detection.local_health import OVERLOAD_SCORE
 from gossiper.core.model.events import EndpointAlive, EndpointJoined, MembershipEvent
-from gossiper.core.model.messages import GossipDigestAck
+from gossiper.core.model.messages import EchoRequest, GossipDigestAck, Request
 from gossiper.core.state.cluster import ClusterState
 
 #: The delay of the next poll, in intervals. It grows with the cluster, so that the load of a seed is bounded.
@@ -69,14 +69,21 @@ class CatchUp:
         """Whether this node has joined through a member, but has not polled it yet."""
         return self.peer is not None and not self._poll_count
 
+    @property
+    def expects_members(self) -> bool:
+        """Whether more members may be joining. After a poll without any, the remaining polls only confirm that."""
+        return self.peer is not None and not self._quiet_poll_count
+
     def poll(self) -> list[str]:
         """Return the peer to poll now, if there is one."""
         self.due = math.inf
         self._poll_count += 1
         return [] if self.peer is None else [self.peer]
 
-    def get_deadline_factor(self, peer: str) -> float:
+    def get_deadline_factor(self, peer: str, request: Request) -> float:
         """Return the factor that extends the configured deadline of a call to ``peer``."""
+        if isinstance(request, EchoRequest):
+            return 1.0  # A lost probe blocks the next one, and would keep the peer down after a partition has healed.
         return POLL_DEADLINE_FACTOR if peer == self.peer else 1.0
 
     def record_ack(self, ack: GossipDigestAck, changes: Iterable[MembershipEvent], deadline_fraction: float) -> None:

@@ -151,9 +151,9 @@ class Newcomer(ScriptedNode):
         return reply
 
     def list_poll_times(self) -> list[float]:
-        """Run until this node watches a peer, which shows that polling has ended, and return the poll times."""
+        """Run until this node watches a peer and polling has ended, and return the poll times."""
         for _ in range(3000):
-            if self.watched:
+            if self.watched and self.engine.catch_up.peer is None:
                 return [time for time, peer, _ in self.list_sends(GossipDigestSyn) if peer == FIRST_PEER]
             self.run(0.01)
         raise AssertionError("the node did not stop polling")
@@ -176,6 +176,12 @@ def test_delay_between_polls_grows_with_the_cluster() -> None:
 
 def test_seed_that_joins_polls_quickly_in_a_large_cluster() -> None:
     assert Newcomer(3, 400, seeds=(LOCAL, FIRST_PEER)).list_poll_times()[-1] < 2
+
+
+def test_newcomer_watches_after_its_first_poll_without_new_members() -> None:
+    node = Newcomer(0, 400)
+    node.run(1)
+    assert (len(node.list_sends(GossipDigestSyn)), len(node.watched)) == (1, 1)
 
 
 def test_rounds_do_not_call_the_peer_that_is_being_polled() -> None:
