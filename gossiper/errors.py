@@ -112,12 +112,10 @@ class UnreachableError(CallError):
         endpoint: The ``host:port`` that was called, or an empty string if no member matched.
         message: A human-readable description of the failure.
         may_have_run: Whether the request may have been delivered.
-        is_refused: Whether the host has replied, but no member of this cluster is running at the endpoint.
     """
 
-    def __init__(self, endpoint: str, message: str, *, may_have_run: bool, is_refused: bool = False) -> None:
+    def __init__(self, endpoint: str, message: str, *, may_have_run: bool) -> None:
         self.may_have_run = may_have_run
-        self.is_refused = is_refused
         super().__init__(endpoint, message)
 
 

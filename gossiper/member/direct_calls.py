@@ -155,9 +155,8 @@ class DirectCalls:
             raise CallTimeoutError(endpoint, f"{endpoint} did not reply within {timeout_seconds:.3g} s")
         if reason == "overloaded":
             raise OverloadedError(endpoint, detail)
-        is_refused = reason == CONNECTION_REFUSED
         may_have_run = reason not in {CONNECTION_REFUSED, NOT_CONNECTED, UNTRUSTED}
-        raise UnreachableError(endpoint, detail, may_have_run=may_have_run, is_refused=is_refused)
+        raise UnreachableError(endpoint, detail, may_have_run=may_have_run)
 
     # -- serving -----------------------------------------------------------------------------------------------------
 
@@ -251,7 +250,7 @@ def _decode_result(endpoint: str, data: bytes) -> Any:
         case CallResponse.OUTCOME_OVERLOADED:
             raise OverloadedError(endpoint, message)
         case CallResponse.OUTCOME_NOT_A_MEMBER:
-            raise UnreachableError(endpoint, message, may_have_run=False, is_refused=True)
+            raise UnreachableError(endpoint, message, may_have_run=False)
         case CallResponse.OUTCOME_NOT_RUNNING:
             raise UnreachableError(endpoint, message, may_have_run=False)
     raise UnreachableError(endpoint, f"the reply of {endpoint} is malformed", may_have_run=True)

@@ -337,7 +337,7 @@ def test_real_peer_that_ends(eventually: Callable[..., None], end: str) -> None:
 def _is_refused(member: Gossiper, endpoint: str) -> bool:
     with pytest.raises(UnreachableError) as caught:
         member.call(endpoint, "who")
-    return caught.value.is_refused
+    return "refused" in str(caught.value).lower()
 
 
 INTERRUPTED_PROGRAM = """
