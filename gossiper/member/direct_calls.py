@@ -249,8 +249,6 @@ def _decode_result(endpoint: str, data: bytes) -> Any:
             raise UnknownHandlerError(response.endpoint, message)
         case CallResponse.OUTCOME_OVERLOADED:
             raise OverloadedError(endpoint, message)
-        case CallResponse.OUTCOME_NOT_A_MEMBER:
-            raise UnreachableError(endpoint, message, may_have_run=False)
-        case CallResponse.OUTCOME_NOT_RUNNING:
+        case CallResponse.OUTCOME_NOT_A_MEMBER | CallResponse.OUTCOME_NOT_RUNNING:
             raise UnreachableError(endpoint, message, may_have_run=False)
     raise UnreachableError(endpoint, f"the reply of {endpoint} is malformed", may_have_run=True)

@@ -409,6 +409,8 @@ class PeerService:
             raise self._log_rejection(caller, CallError(grpc.StatusCode.FAILED_PRECONDITION, str(error))) from error
 
     def _log_rejection(self, caller: str, error: CallError) -> CallError:
+        if error.code is grpc.StatusCode.UNAVAILABLE:
+            return error  # This node is starting or stopping, which is no fault.
         # A faulty peer repeats its error with varying names and numbers, so rate-limit by status and not by message.
         suppressed_count = self._log_limiter.acquire((caller.rpartition(":")[0] or caller, error.code))
         if suppressed_count is not None:

@@ -158,6 +158,10 @@ class Search:
             raise PeerProtocolError("not_running", f"this node is starting; {error.detail}") from None
         sender, is_own_address = request.sender, request.sender.endpoint == self._state.endpoint
         is_starting = sender.generation == STARTUP_GENERATION
+        # While the other seeds are off, the members on other hosts are all that is left of this seed's cluster.
+        is_for_any_seed = isinstance(request, GossipDigestSyn) and not request.receiver
+        if self.targets.is_seed and is_for_any_seed and not (is_starting or is_own_address):
+            self.targets.caller = sender.endpoint
         # A node that is about to become a member must not pass for one that is starting. Its peers will retry.
         if self.is_finished or not is_starting or not isinstance(request, GossipDigestSyn):
             raise PeerProtocolError("not_running", "this node is starting")
@@ -314,9 +318,10 @@ class Search:
         outcomes = [self.targets.outcomes.get(peer) for peer in peers]
         peers_by_detail: dict[str, list[str]] = {}
         for peer, outcome in zip(peers, outcomes, strict=True):
-            detail = "no reply yet" if outcome is None else outcome.detail
+            # The ports of a range share one entry, so the text must not name the port.
+            detail = "no reply yet" if outcome is None else outcome.detail.replace(peer, peer.rpartition(":")[0])
             if outcome is not None and outcome.reason == CONNECTION_REFUSED:
-                detail = "connection refused"  # The text of gRPC names the port, so a range would repeat it.
+                detail = "connection refused"
             peers_by_detail.setdefault(detail, []).append(peer)
         attempts = [f"{format_port_ranges(group)} ({detail})" for detail, group in peers_by_detail.items()]
         if self._is_rejected_by_all() and self.targets.outcomes[peers[0]].reason == UNTRUSTED:

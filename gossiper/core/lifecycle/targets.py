@@ -44,7 +44,7 @@ class Outcome(NamedTuple):
         return self.is_permanent or self.reason == CONNECTION_REFUSED
 
 
-_STARTING: Final = Outcome("starting", "it is also starting; one node must list itself as a seed or have no seeds")
+_STARTING: Final = Outcome("starting", "it is also starting")
 
 
 class Targets:
@@ -54,6 +54,7 @@ class Targets:
         seeds: The seeds other than this node.
         former_peers: The host ids of the peers of an earlier run, by endpoint.
         siblings: The other endpoints in this node's range of ports.
+        caller: The last member that has called this seed in search of its cluster, if any.
         is_seed: Whether this node may start a cluster, because it is in the seed list or the list is empty.
         outcomes: The last outcome of each target that has not replied as a member.
         starting: The advertised endpoint of each target that is starting too.
@@ -64,6 +65,7 @@ class Targets:
         self.seeds: tuple[str, ...] = ()
         self.former_peers = dict(former_peers)
         self.siblings = siblings
+        self.caller: str | None = None
         self.is_seed = False
         self.outcomes: dict[str, Outcome] = {}
         self.starting: dict[str, str] = {}
@@ -106,7 +108,8 @@ class Targets:
         """The endpoints to call. At first these are the seeds, and later also the others (CASSANDRA-13851)."""
         if self._attempt_count < 2 and not all(seed in self.outcomes for seed in self.seeds):
             return self.seeds
-        return tuple(dict.fromkeys((*self.seeds, *self.former_peers, *self.siblings)))
+        callers = [] if self.caller is None else [self.caller]
+        return tuple(dict.fromkeys((*self.seeds, *self.former_peers, *self.siblings, *callers)))
 
     def is_absent(self, peer: str) -> bool:
         """Return True if ``peer`` cannot be a member."""

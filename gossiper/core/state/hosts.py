@@ -37,13 +37,18 @@ def expand_host_id(table: EndpointTable, prefix: str) -> str:
 
 def list_current_members(table: EndpointTable) -> list[Member]:
     """Return all members except former addresses, which are down and have the host id of a later member."""
-    latest: dict[str | None, int] = {}
-    for member in table:
-        # Neither a fabricated member nor a copy that has left may conceal the failure of the original.
-        if member.host_id and member.is_confirmed and not member.is_gone:
-            latest[member.host_id] = max(member.generation, latest.get(member.host_id, 0))
-    return [
-        member
-        for member in table.list_with_local()
-        if member.liveness is not Liveness.DOWN or member.generation >= latest.get(member.host_id, 0)
-    ]
+    members = table.list_with_local()
+    by_host_id: dict[str | None, list[Member]] = {}
+    for member in members:
+        if member.host_id and member.is_confirmed:  # A fabricated member must not conceal a failure.
+            by_host_id.setdefault(member.host_id, []).append(member)
+    return [member for member in members if not _is_former_address(member, by_host_id.get(member.host_id, []))]
+
+
+def _is_former_address(member: Member, namesakes: list[Member]) -> bool:
+    if member.liveness is not Liveness.DOWN:
+        return False
+    later_members = (other for other in namesakes if other.generation > member.generation)
+    # A copy that has left must not conceal the crash of the original.
+    has_crashed = bool(member.generation) and not member.is_stopped
+    return any(not (has_crashed and other.is_gone) for other in later_members)

@@ -253,3 +253,12 @@ async def test_removed_node_that_starts_alone_stops_when_a_peer_returns(nodes: M
     await nodes.wait_until(lambda: "removed" in (nodes[3].failure or ""))
     assert await nodes.get(3, KEY, local=True) == Reason.STOPPING
     await assert_are_the_members(nodes, 1, 2)
+
+
+@on_machines
+async def test_healthy_start_and_restart_log_no_warning(nodes: Machines, caplog: pytest.LogCaptureFixture) -> None:
+    await create_cluster(nodes)
+    await nodes.stop(3)
+    caplog.clear()
+    await nodes.start(3, 4)
+    assert not caplog.messages

@@ -169,9 +169,33 @@ async def test_seeds_form_one_cluster_at_the_join_timeout_while_the_other_host_i
     started_at = now()
     workers = await asyncio.gather(*(start_worker(cluster, port, SEED_RANGE, OTHER_RANGE) for port in ports[3:7]))
     assert now() - started_at < 2.5
+    await asyncio.sleep(10)
+    assert SEED_RANGE in workers[0].not_ready_reason()
     await asyncio.sleep(started_at + 30.1 - now())
     assert all(worker.has_joined for worker in workers)
     await cluster.converged(timeout_seconds=5)
+
+
+@cluster_of(0)
+async def test_reloaded_seed_joins_through_a_member_that_calls_it(cluster: Members) -> None:
+    seeds = (SEED, OTHER_RANGE)
+    old_worker = await start_worker(cluster, 7000, *seeds)
+    await cluster.start_node("127.0.1.3:7000", seeds=seeds)
+    await asyncio.sleep(30)
+    cluster.partition(SEED, OTHER)
+    await cluster.stop(old_worker)
+    await start_worker(cluster, 7000, *seeds)
+    await cluster.converged(timeout_seconds=3)
+
+
+@cluster_of(2)
+async def test_former_address_stays_hidden_when_the_member_leaves(cluster: Members) -> None:
+    seed, old = cluster.nodes
+    await cluster.stop(old)
+    moved = await cluster.restart(old, listen="10.0.0.9:7000")
+    await cluster.converged()
+    await moved.leave()
+    assert old.endpoint not in [view.endpoint for view in seed.members()]
 
 
 # -- broadcasts -------------------------------------------------------------------------------------------------------
