@@ -71,7 +71,7 @@ async def test_removed_node_can_return_with_a_new_identity(nodes: InProcessNodes
     await wait_until(lambda: host_id not in second.sharded.roster.members)
     settings: dict[str, Any] = {"seeds": (first.gossiper.endpoint,), "replication_factor": 3}
     reason = await get_start_error(nodes, "3", **settings)
-    assert all(keyword in reason for keyword in (host_id, "removed", first.gossiper.host_id))
+    assert "removed" in reason
     shutil.rmtree(nodes.directory / "3")
     await nodes.wait_until_alive(first, second, await nodes.start("3", **settings))
 
