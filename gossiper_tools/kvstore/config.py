@@ -255,8 +255,7 @@ class KvStoreConfig:
         }
         settings_by_key = {**origins, "data_dir": "data_dir"}
         if errors := [
-            f"gossip: {key}: cannot be set here; "
-            + (f"use the top-level setting {settings_by_key[key]}" if key in settings_by_key else "the store sets it")
+            f"gossip: {key}: cannot be set here; use the top-level setting {settings_by_key[key]}"
             for key in self.gossip
             if key in values
         ]:

@@ -170,9 +170,10 @@ async def test_member_that_is_still_copying_is_not_enough_as_a_source(world: Wor
     workers = await asyncio.wait_for(asyncio.gather(world.start(B), world.start(C)), 2.5)
     await asyncio.sleep(100)
     assert not any(worker.is_ready() for worker in workers)
+    assert await world.count_warnings() == 2
     await world.cluster.kill(source.member)
     await world.cluster.wait_until(lambda: all(worker.is_ready() for worker in workers))
-    assert await world.count_warnings() == 2
+    assert await world.count_warnings() == 4, "each must report that its copy has ended without the source"
 
 
 @in_world

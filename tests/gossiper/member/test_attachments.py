@@ -8,11 +8,13 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from unittest.mock import patch
 
 import grpc
 import pytest
 
 from gossiper import AsyncGossiper, Gossiper, LifecycleError, NotRunningError, Status, UnreachableError
+from gossiper.member.persistence import MemberFiles
 from gossiper.testing import BlockingCluster, MemoryCluster, run
 
 ENDPOINT = "127.0.0.9:7000"
@@ -137,16 +139,12 @@ def test_member_that_stops_by_itself_exits_its_attachments(*, is_awaited: bool) 
     async def scenario() -> None:
         log: list[str] = []
         async with MemoryCluster() as cluster:
-            peer = await cluster.start_node("127.0.0.1:7000")
             member = await cluster.start_node(
-                "127.0.0.2:7000", setup=lambda member: member.attach(partial(record, log, "a"))
+                seeds=(ENDPOINT,), setup=lambda member: member.attach(partial(record, log, "a")), wait=False
             )
-            await asyncio.sleep(30)
-            cluster.partition(member, [peer, ENDPOINT])
-            await asyncio.sleep(60)
-            await cluster.start_node(ENDPOINT, host_id=member.host_id)
-            cluster.heal()
-            await asyncio.wait_for(member.wait_stopped() if is_awaited else asyncio.sleep(100), 200)
+            await cluster.start_node(ENDPOINT, seeds=(ENDPOINT,))
+            with patch.object(MemberFiles, "store_generation", side_effect=OSError("the disk is full")):
+                await asyncio.wait_for(member.wait_stopped() if is_awaited else asyncio.sleep(100), 200)
             assert member.failure
             assert log == ["enter a", "exit a"]
 

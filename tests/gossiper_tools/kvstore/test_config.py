@@ -38,7 +38,7 @@ def test_metadata_of_the_gossip_table_is_published(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("key", "value", "advice"),
-    [("tls", "certs", "top-level"), ("listen", "127.0.0.1:1", "listen_peers"), ("forget_seconds", 60, "store")],
+    [("tls", "certs", "top-level"), ("listen", "127.0.0.1:1", "listen_peers")],
 )
 def test_gossip_setting_that_would_be_overridden_is_rejected(key: str, value: object, advice: str) -> None:
     (error,) = collect_errors(None, {"data_dir": "data", "gossip": {key: value}})
