@@ -32,9 +32,9 @@ from google.protobuf.message import Message
 
 from peerkit.forks import initialize_grpc, register_listener, unregister_listeners
 from peerkit.rpc.admission import AdmissionInterceptor, OnMalformed
-from peerkit.rpc.failures import HANDSHAKE_TIMED_OUT, Cause, Failure, classify_failure, format_connect_failure
+from peerkit.rpc.failures import Cause, Failure, classify_failure, format_connect_failure
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
-from peerkit.tls.errors import TlsError
+from peerkit.tls.errors import HANDSHAKE_TIMED_OUT, TlsError
 from peerkit.tls.identity import NODE
 from peerkit.tls.preflight import (
     ATTEMPTS_MAX,

@@ -19,13 +19,10 @@ from typing import Final
 
 import grpc
 
+from peerkit.tls.errors import HANDSHAKE_TIMED_OUT
+
 #: The start of the details with which admission control rejects a call beyond its limit.
 TOO_MANY_CALLS: Final = "too many concurrent calls"
-#: The report of a server that has accepted a TCP connection. Its host is therefore running, and small packets pass.
-HANDSHAKE_TIMED_OUT: Final = (
-    "the connection was accepted, but its handshake timed out; the peer may be stalled or overloaded, or the network "
-    "may drop large packets (check the MTU)"
-)
 _CONNECT_FAILURE_PREFIX: Final = "failed to connect to all addresses"
 
 

@@ -29,9 +29,8 @@ from typing import Final
 import grpc
 
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.rpc.failures import HANDSHAKE_TIMED_OUT
 from peerkit.tls.credentials import Tls, create_ssl_context
-from peerkit.tls.errors import TlsError
+from peerkit.tls.errors import HANDSHAKE_TIMED_OUT, TlsError
 from peerkit.tls.identity import NODE
 from peerkit.tls.secret import MEMBER_NAME, KeyMaterial
 
@@ -132,6 +131,7 @@ async def verify_server(
         The pin for a new channel.
 
     Raises:
+        HandshakeTimeoutError: If the server accepts the connection, but the handshake does not finish in time.
         PreflightError: If the server cannot be reached in time, or is not acceptable.
     """
     material = tls.material

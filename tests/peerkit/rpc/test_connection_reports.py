@@ -92,7 +92,7 @@ async def test_member_logs_that_the_handshake_with_its_seed_timed_out(
         async with member, asyncio.timeout(60):
             with pytest.raises(JoinError):
                 await member.wait_joined()
-            while not any("cannot connect" in line and "MTU" in line for line in caplog.messages):  # noqa: ASYNC110
+            while not any("cannot connect" in line and "MTU" in line for line in caplog.messages):
                 await asyncio.sleep(0.05)
 
 
