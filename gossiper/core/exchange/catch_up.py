@@ -82,8 +82,9 @@ class CatchUp:
 
     def get_deadline_factor(self, peer: str, request: Request) -> float:
         """Return the factor that extends the configured deadline of a call to ``peer``."""
-        if isinstance(request, EchoRequest):
-            return 1.0  # A lost probe blocks the next one, and would keep the peer down after a partition has healed.
+        # A lost probe blocks the next one, so a long deadline would keep a suspect down after a partition has healed.
+        if isinstance(request, EchoRequest) and self._state.is_live_member(peer):
+            return 1.0
         return POLL_DEADLINE_FACTOR if peer == self.peer else 1.0
 
     def record_ack(self, ack: GossipDigestAck, changes: Iterable[MembershipEvent], deadline_fraction: float) -> None:
