@@ -31,6 +31,8 @@ POLLS_MAX: Final = 16
 #: The factor that extends the deadlines of a newcomer's calls. A seed that hundreds of nodes call answers late, and
 #: would only get slower if they gave up and asked again.
 POLL_DEADLINE_FACTOR: Final = 15.0
+#: The number of intervals for which a newcomer waits for the reply to a poll if it knows other established members.
+SILENT_INTERVALS: Final = 10
 
 
 class CatchUp:
@@ -47,6 +49,7 @@ class CatchUp:
         self.peer: str | None = None
         self.is_introduced = True
         self._state, self._rng = state, rng
+        self._polled_at = math.inf
         self._poll_count = 0
         self._quiet_poll_count = 0
 
@@ -58,10 +61,17 @@ class CatchUp:
         """Leave further updates to the rounds."""
         self.peer, self.due = None, math.inf
 
-    def stop_if_peer_is_down(self) -> None:
-        """Stop polling a member that is down, so that the rounds do not wait for the long deadline of a poll."""
-        member = self._state.table.get(self.peer or "")
-        if member is not None and member.was_alive and not member.is_alive:
+    def stop_if_peer_is_lost(self) -> None:
+        """Stop polling a member that is down or silent, so that the rounds do not wait for the deadline of a poll."""
+        if self.peer is None:
+            return
+        state, member = self._state, self._state.table.get(self.peer)
+        is_down = member is not None and member.was_alive and not member.is_alive
+        waited_intervals = (state.now.monotonic - self._polled_at) / state.table.local.interval_seconds
+        is_silent = self.due == math.inf and waited_intervals > SILENT_INTERVALS
+        # Other newcomers are no alternative, because calling them would make a slow seed slower.
+        has_alternative = any(other is not member and not state.is_young(other) for other in state.peers.live)
+        if is_down or (is_silent and has_alternative):
             self.stop()
 
     @property
@@ -77,6 +87,7 @@ class CatchUp:
     def poll(self) -> list[str]:
         """Return the peer to poll now, if there is one."""
         self.due = math.inf
+        self._polled_at = self._state.now.monotonic
         self._poll_count += 1
         return [] if self.peer is None else [self.peer]
 

@@ -96,7 +96,7 @@ class ExchangeSchedule:
         """Return the distinct peers with which this round exchanges digests."""
         if self._catch_up.awaits_first_poll:
             return self._catch_up.poll()
-        self._catch_up.stop_if_peer_is_down()
+        self._catch_up.stop_if_peer_is_lost()
         # Newcomers whose heartbeats passed only through their seed would convict each other when it is slow.
         if self._catch_up.peer is not None and not self._needs_every_round:
             return []

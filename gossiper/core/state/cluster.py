@@ -416,7 +416,7 @@ class ClusterState:
                 self._forget(member, "expired", FOREVER)
             elif self._should_forget(member):
                 self._forget_silent(member)
-        self._young_members = dict.fromkeys(filter(self._is_young, self._young_members))
+        self._young_members = dict.fromkeys(filter(self.is_young, self._young_members))
         self.quarantine.drop_expired(now.monotonic)
         self.saved_peers.drop_expired(now.wall)
 
@@ -437,12 +437,13 @@ class ClusterState:
         interval_seconds = max(member.interval_seconds, self.table.local.interval_seconds)
         return self._retention.should_forget(member, interval_seconds, self.now)
 
-    def _is_young(self, member: Member) -> bool:
+    def is_young(self, member: Member) -> bool:
+        """Return True if a member has started recently."""
         return member.generation > self.now.wall - YOUNG_INTERVALS * self.table.local.interval_seconds
 
     def _add(self, member: Member) -> None:
         self.table.add(member)
-        if self._is_young(member):
+        if self.is_young(member):
             self._young_members[member] = None
 
     def _forget_silent(self, member: Member) -> None:

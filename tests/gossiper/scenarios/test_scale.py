@@ -113,6 +113,23 @@ async def test_single_newcomer_watches_its_successor_without_waiting_for_its_pol
     await kill_all(cluster)
 
 
+@pytest.mark.parametrize(("uptime_seconds", "turns_to_others"), [(5, False), (70, True)])
+@cluster_of(3)
+async def test_newcomer_whose_seed_falls_silent_turns_only_to_established_members_early(
+    cluster: Members, uptime_seconds: float, turns_to_others: bool
+) -> None:
+    seed, other, _ = cluster.nodes
+    endpoint, replies = "127.0.0.9:7000", iter([delay_by(0.002)])
+    await asyncio.sleep(uptime_seconds)
+    cluster.network.faults = lambda message: (
+        next(replies, DROP) if (message.origin, message.destination) == (endpoint, seed.endpoint) else delay_by(0.002)
+    )
+    await cluster.start_node(endpoint, seeds=(seed.endpoint,))
+    await asyncio.sleep(13)
+    assert other.is_alive(endpoint) == turns_to_others
+    await cluster.wait_until(lambda: other.is_alive(endpoint), 22)
+
+
 @pytest.mark.parametrize(
     ("minority_size", "direction"),
     [(1, "in"), (4, "out"), (4, "both"), (1, "out"), (1, "both"), (4, "in")],
