@@ -140,7 +140,10 @@ def test_member_that_stops_by_itself_exits_its_attachments(*, is_awaited: bool) 
         log: list[str] = []
         async with MemoryCluster() as cluster:
             member = await cluster.start_node(
-                seeds=(ENDPOINT,), setup=lambda member: member.attach(partial(record, log, "a")), wait=False
+                "127.0.0.2:7000",
+                seeds=(ENDPOINT,),
+                setup=lambda member: member.attach(partial(record, log, "a")),
+                wait=False,
             )
             await cluster.start_node(ENDPOINT, seeds=(ENDPOINT,))
             with patch.object(MemberFiles, "store_generation", side_effect=OSError("the disk is full")):

@@ -93,9 +93,10 @@ async def test_node_does_not_start_new_cluster_while_seed_file_is_unreadable(
     await cluster.kill(cluster.nodes[1])
     source = tmp_path / "seeds"
     write_later(source, A, back_after_seconds)
-    start_time = asyncio.get_running_loop().time()
-    await cluster.start_node(B, seeds=(B, f"file:{source}"), host_id=None, data_dir=None, join_timeout_seconds=20.0)
-    assert asyncio.get_running_loop().time() - start_time >= back_after_seconds
+    node = await cluster.start_node(
+        B, seeds=(B, f"file:{source}"), host_id=None, data_dir=None, join_timeout_seconds=20.0
+    )
+    assert node.member(A) is not None
     await cluster.converged()
 
 
