@@ -31,6 +31,8 @@ POLLS_MAX: Final = 16
 #: The factor that extends the deadlines of a newcomer's calls. A seed that hundreds of nodes call answers late, and
 #: would only get slower if they gave up and asked again.
 POLL_DEADLINE_FACTOR: Final = 15.0
+#: The factor for probes. It is lower, because a lost probe blocks the next one, and so keeps the seed from being alive.
+PROBE_DEADLINE_FACTOR: Final = 5.0
 #: The number of intervals for which a newcomer waits for the reply to a poll if it knows other established members.
 SILENT_INTERVALS: Final = 10
 
@@ -93,10 +95,9 @@ class CatchUp:
 
     def get_deadline_factor(self, peer: str, request: Request) -> float:
         """Return the factor that extends the configured deadline of a call to ``peer``."""
-        # A lost probe blocks the next one, so a long deadline would keep a suspect down after a partition has healed.
-        if isinstance(request, EchoRequest) and self._state.is_live_member(peer):
+        if peer != self.peer:
             return 1.0
-        return POLL_DEADLINE_FACTOR if peer == self.peer else 1.0
+        return PROBE_DEADLINE_FACTOR if isinstance(request, EchoRequest) else POLL_DEADLINE_FACTOR
 
     def record_ack(self, ack: GossipDigestAck, changes: Iterable[MembershipEvent], deadline_fraction: float) -> None:
         """Schedule the next poll after an ACK from ``peer``, which has caused ``changes``, or stop polling."""

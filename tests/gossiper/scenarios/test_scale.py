@@ -119,7 +119,7 @@ async def test_newcomer_whose_seed_falls_silent_turns_only_to_established_member
     cluster: Members, uptime_seconds: float, turns_to_others: bool
 ) -> None:
     seed, other, _ = cluster.nodes
-    endpoint, replies = "127.0.0.9:7000", iter([delay_by(0.002)])
+    endpoint, replies = "10.0.0.9:7000", iter([delay_by(0.002)])
     await asyncio.sleep(uptime_seconds)
     cluster.network.faults = lambda message: (
         next(replies, DROP) if (message.origin, message.destination) == (endpoint, seed.endpoint) else delay_by(0.002)
