@@ -151,11 +151,7 @@ class Search:
         return []
 
     def _handle_request(self, request: Request) -> list[Effect]:
-        try:
-            check_peer(self._state, request.sender)
-        except PeerProtocolError as error:
-            # This node speaks for no cluster yet, so its rejection must not end the search of the sender.
-            raise PeerProtocolError("not_running", f"this node is starting; {error.detail}") from None
+        check_peer(self._state, request.sender)
         sender, is_own_address = request.sender, request.sender.endpoint == self._state.endpoint
         is_starting = sender.generation == STARTUP_GENERATION
         # While the other seeds are off, the members on other hosts are all that is left of this seed's cluster.

@@ -154,6 +154,12 @@ async def test_worker_joins_through_its_own_range(cluster: Members, drops_packet
 
 
 @cluster_of(0)
+async def test_searching_member_of_another_cluster_does_not_delay_a_seed(cluster: Members) -> None:
+    await start_without_seed(cluster, cluster_name="other")
+    assert (await start_worker(cluster, 7001, OTHER_RANGE)).has_joined
+
+
+@cluster_of(0)
 async def test_workers_that_are_not_seeds_found_no_cluster_together(cluster: Members) -> None:
     workers = await asyncio.gather(*(start_worker(cluster, port, SEED) for port in range(7000, 7004)))
     await asyncio.sleep(120)

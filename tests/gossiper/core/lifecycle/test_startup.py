@@ -188,7 +188,7 @@ def test_starting_node_replies_only_to_starting_nodes_of_same_cluster(sender: Se
     assert not fetch_ack(node.engine, GossipDigestSyn(make_sender(B, 0), 0), node.cluster).states
     with pytest.raises(PeerProtocolError) as caught:
         node.handle(RequestReceived(GossipDigestSyn(sender, 0)))
-    assert caught.value.reason == "not_running"
+    assert caught.value.reason == ("not_running" if sender.generation else "cluster_mismatch")
 
 
 # -- states that do not fit in one ACK ---------------------------------------------------------------------------------
