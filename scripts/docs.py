@@ -52,7 +52,6 @@ API_PAGES: Final = {
         "Leadership": "Leader Run Tenure JobReport LeaderChanged",
         "Events": "Event EndpointAlive EndpointDead StateChanged EndpointJoined EndpointLeft EndpointRestarted "
         "EndpointSuspected EndpointTrusted EndpointRemoved EndpointReplaced EndpointForgotten EventsMissed "
-        "LocalStopped",
         "Broadcasts": "UserEvent",
         "Without a cluster": "PhiAccrualFailureDetector",
     },

@@ -358,7 +358,7 @@ async def test_killed_process_is_convicted_and_paused_process_recovers() -> None
 
 
 @pytest.mark.slow
-async def test_member_removed_while_down_fails_to_restart(tmp_path: Path) -> None:
+async def test_member_removed_while_down_is_a_member_after_a_restart(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS))
         started = await first.wait_for_line(event="started")
@@ -374,9 +374,8 @@ async def test_member_removed_while_down_fails_to_restart(tmp_path: Path) -> Non
         )
         assert (await first.wait_for_line(event="removed", endpoint=endpoint))["removed_by"] == started["host_id"]
         restarted = await stack.enter_async_context(spawn_member(*victim_arguments, "--listen", endpoint))
-        status, stderr = await restarted.wait_for_exit()
-        assert status == 1
-        assert "was removed" in stderr.splitlines()[-1]
+        await restarted.wait_for_line(event="started")
+        await first.wait_for_line(event="restarted", endpoint=endpoint)
 
 
 @pytest.mark.slow

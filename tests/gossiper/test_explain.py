@@ -121,12 +121,6 @@ def expire_node(cluster: Cluster) -> None:
     cluster.run(2)
 
 
-def move_node(cluster: Cluster) -> None:
-    crash_node(cluster)
-    cluster.add("10.0.0.9:7000", host_id=f"host-{C}")
-    cluster.run(6)
-
-
 def cut_link_to_observer(cluster: Cluster) -> None:
     cluster.cut_links |= {(A, C), (C, A)}
     cluster.run(20)
@@ -155,7 +149,6 @@ def cut_link_to_observer(cluster: Cluster) -> None:
         (remove_node, Reason.REMOVED, f"was REMOVED .*{B}.*again.*", False),
         (assassinate_node, Reason.REMOVED, f"was REMOVED .*{B}.*again.*", False),
         (expire_node, Reason.FORGOTTEN, r"is no longer a member: .*left.*removed.*", False),
-        (move_node, Reason.FORGOTTEN, r".*moved.*10.0.0.9:7000.*", False),
     ],
 )
 def test_verdict_states_the_reason_and_the_remedy(

@@ -50,6 +50,8 @@ class CatchUp:
         self.due = math.inf
         self.peer: str | None = None
         self.is_introduced = True
+        self.is_peer_slow = False
+        """Whether the last reply came so late that an ordinary call would have timed out."""
         self._state, self._rng = state, rng
         self._polled_at = math.inf
         self._poll_count = 0
@@ -101,6 +103,7 @@ class CatchUp:
 
     def record_ack(self, ack: GossipDigestAck, changes: Iterable[MembershipEvent], deadline_fraction: float) -> None:
         """Schedule the next poll after an ACK from ``peer``, which has caused ``changes``, or stop polling."""
+        self.is_peer_slow = deadline_fraction * POLL_DEADLINE_FACTOR > 1
         has_new_members = any(isinstance(change, EndpointJoined | EndpointAlive) for change in changes)
         has_news = has_new_members or ack.health_score >= OVERLOAD_SCORE or not self.is_introduced
         self._schedule_poll(deadline_fraction, has_news=has_news)
