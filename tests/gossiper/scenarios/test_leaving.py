@@ -363,3 +363,18 @@ async def test_member_that_missed_a_removal_until_it_expired_drops_the_node(clus
     await cluster.wait_for_view(old, "missing", by=[seed])
     cluster.network.heal_all()
     await cluster.wait_for_view(old, "missing", within_seconds=60)
+
+
+@cluster_of(3, forget_seconds=0)
+async def test_member_that_was_away_until_a_removal_expired_drops_the_node_too(cluster: Members) -> None:
+    seed, absent, removed = cluster.nodes
+    await cluster.crash(removed)
+    cluster.split([seed], [absent])
+    seed.assassinate(removed.endpoint, force=True)
+    for clock in cluster.clocks.values():
+        clock.jump_wall(4 * 86_400)
+    await cluster.wait_for_view(removed, "missing", by=[seed])
+    await asyncio.sleep(100)
+    assert absent.member(removed.endpoint) is not None
+    cluster.network.heal_all()
+    await cluster.wait_for_view(removed, "missing", by=[absent])

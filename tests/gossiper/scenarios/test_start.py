@@ -335,3 +335,14 @@ async def test_unusable_directory_fails_the_start_although_the_seed_is_away(
     monkeypatch.setattr("tempfile.TemporaryFile", Mock(side_effect=OSError(28, "No space left on device")))
     with pytest.raises(LocalStateError, match="space"):
         await start_without_seed(cluster)
+
+
+@cluster_of(3, host_id="0" * 32)
+async def test_clones_share_keys_and_run_a_job_once_per_period(cluster: Members) -> None:
+    job = AsyncMock()
+    for node in cluster.nodes:
+        node.run_periodically("job", job, interval_seconds=10)
+    await asyncio.sleep(100)
+    periods = [call.args[0].period for call in job.await_args_list]
+    assert len(set(periods)) == len(periods) >= 9
+    assert len(cluster.nodes[0].owners("key", 3)) == 3
