@@ -51,7 +51,7 @@ API_PAGES: Final = {
         "Metadata": "WatchedValue",
         "Leadership": "Leader Run Tenure JobReport LeaderChanged",
         "Events": "Event EndpointAlive EndpointDead StateChanged EndpointJoined EndpointLeft EndpointRestarted "
-        "EndpointSuspected EndpointTrusted EndpointRemoved EndpointReplaced EndpointForgotten EventsMissed "
+        "EndpointSuspected EndpointTrusted EndpointRemoved EndpointReplaced EndpointForgotten EventsMissed",
         "Broadcasts": "UserEvent",
         "Without a cluster": "PhiAccrualFailureDetector",
     },

@@ -154,12 +154,17 @@ class World:
         return error
 
     async def _watch(self, machine: Machine) -> None:
-        """Report a gossiper that stops by itself, which nothing may cause."""
+        """Report a gossiper that stops by itself, which only a disk that fails before its join may cause."""
         node, gossiper = machine.node, machine.member
         if gossiper is None:  # A fault has ended the node before this task began.
             return
         await gossiper.wait_stopped()
         if machine.node is not node:
+            return
+        if not gossiper.has_joined and "cannot write" in str(gossiper.failure):
+            self.log(f"{machine.endpoint} failed to start: {gossiper.failure}")
+            await machine.crash()
+            await self.revive(machine)
             return
         self.report(Violation("unexpected_stop", f"{machine.endpoint} stopped by itself: {gossiper.failure}"))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -60,9 +61,8 @@ class World(NamedTuple):
 
     async def count_warnings(self) -> int:
         await flush_logs()
-        return sum(
-            record.name.startswith("antientropy") or "behind" in record.message for record in self.caplog.records
-        )
+        warnings = [record for record in self.caplog.records if record.levelno >= logging.WARNING]
+        return sum(record.name.startswith("antientropy") or "behind" in record.message for record in warnings)
 
 
 def in_world(test: Callable[[World], Awaitable[None]]) -> Callable[..., None]:

@@ -259,6 +259,7 @@ async def test_removed_node_that_starts_alone_stops_when_a_peer_returns(nodes: M
 async def test_healthy_start_and_restart_log_no_warning(nodes: Machines, caplog: pytest.LogCaptureFixture) -> None:
     await create_cluster(nodes)
     await nodes.stop(3)
+    caplog.set_level("WARNING")
     caplog.clear()
     await nodes.start(3, 4)
     assert not caplog.messages

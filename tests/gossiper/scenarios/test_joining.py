@@ -57,8 +57,10 @@ async def test_process_without_data_directory_rejoins_at_same_address(
 async def test_seed_from_another_cluster_is_ignored(cluster: Members) -> None:
     seeds = ("10.0.0.1:7000", "10.0.0.2:7000")
     foreign, a = await asyncio.gather(
-        cluster.start_node(seeds[0], seeds=seeds, cluster_name="other"), cluster.start_node(seeds[1], seeds=seeds)
+        cluster.start_node(seeds[0], seeds=seeds, cluster_name="other", wait=False),
+        cluster.start_node(seeds[1], seeds=seeds, wait=False),
     )
+    await cluster.wait_until(lambda: a.has_joined and foreign.has_joined, 31)
     b = await cluster.start_node(seeds=seeds)
     await cluster.converged(a, b)
     await foreign.publish({"n": "1"})

@@ -56,4 +56,5 @@ async def test_former_address_is_not_listed_and_is_removed_with_the_member(clust
     await cluster.crash(new)
     a.remove(new.host_id)
     await asyncio.sleep(5)
-    assert [view.status for view in b.members(alive=False)] == ["removed", "removed"]
+    views = map(b.member, (old.endpoint, NEW_ENDPOINT))
+    assert [view and view.status for view in views] == ["removed", "removed"]

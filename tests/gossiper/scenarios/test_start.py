@@ -47,6 +47,7 @@ async def start_worker(cluster: Members, port: int, *seeds: str) -> AsyncGossipe
 async def test_member_runs_without_its_seed_and_joins_later(
     cluster: Members, caplog: pytest.LogCaptureFixture, drops_packets: bool
 ) -> None:
+    caplog.set_level("WARNING")
     runs: list[Run] = []
 
     async def job(run: Run) -> None:
