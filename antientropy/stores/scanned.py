@@ -39,6 +39,7 @@ MERGE_FAILING_SECONDS_MAX: Final = 10.0
 _STOP_WAIT_SECONDS: Final = 1.0
 #: The number of rejected rows that are logged per scan. The result of a repair names only the first few.
 ROWS_LOGGED_MAX: Final = 1_000
+_LOG_HINT: Final = "(that replica's log has the traceback)"
 NOT_SCANNED_MESSAGE: Final = "the rows have not been scanned for this repair; run the repair again"
 #: The threads that run the application's functions. One that hangs must not keep its process from exiting.
 application_threads: Final = DaemonPool("antientropy application")
@@ -164,7 +165,7 @@ class ScannedStore(RowStore):
             raise
         except (Exception, SystemExit) as error:
             logger.exception("keyspace %s: scan() failed", self._keyspace)
-            raise StoreError(f"scan() raised {error!r:.300}") from None
+            raise StoreError(f"scan() raised {error!r:.300} {_LOG_HINT}") from None
 
     # --- merging ---
 
@@ -217,9 +218,10 @@ class ScannedStore(RowStore):
         self._failing_since = min(self._failing_since, time.monotonic())
         if self.is_stopping or time.monotonic() - self._failing_since >= MERGE_FAILING_SECONDS_MAX:
             logger.error("keyspace %s: merge() keeps failing", self._keyspace, exc_info=error)
-            raise StoreError(f"merge() keeps failing, last at the key {_decode(rows[0].key)!r}: {error!r:.300}")
+            key = _decode(rows[0].key)
+            raise StoreError(f"merge() keeps failing, last at the key {key!r}: {error!r:.300} {_LOG_HINT}")
         self._log_rejection(rows, f"merge() raised {error!r:.300}", error)
-        raise RowRejectedError(f"merge() raised {error!r}")
+        raise RowRejectedError(f"merge() raised {error!r} {_LOG_HINT}")
 
     def _log_rejection(self, rows: list[Row], reason: str, error: BaseException | None = None) -> None:
         """Log a row once the repair has isolated it. Only the first gets a traceback."""

@@ -312,7 +312,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         self._active_call_counts[service] += 1
 
     async def _handle_failure(self, name: str, context: Any, error: BaseException) -> None:
-        """Clean up after a failed call, and reject it if its request could not be parsed.
+        """Clean up after a failed call. Reject it if its request could not be parsed, and log any other exception.
 
         Raises:
             CancelledError: If the caller has disconnected.
@@ -325,6 +325,11 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
             raise asyncio.CancelledError from None
         if isinstance(error, DecodeError):
             await self._reject(name, context, "the request is not a valid protobuf message for this method")
+        if not isinstance(error, grpc.aio.BaseError):
+            # gRPC's own logger is silent unless the application has configured logging.
+            logger.error("%s raised an exception", name, exc_info=error)
+            details = context.details() or f"{name} raised {error!r:.500} (the server's log has the traceback)"
+            await context.abort(context.code() or grpc.StatusCode.UNKNOWN, details)
 
     async def _reject(self, name: str, context: Any, reason: str) -> None:
         self._on_malformed(name)
