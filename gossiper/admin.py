@@ -101,13 +101,14 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     def __init__(self, node: AsyncGossiper, application: Application | None = None) -> None:
         self._node = node
-        self._runner, self._loop = node._runner, node._loop  # noqa: SLF001 - internal to the library
+        self._supervisor = node._supervisor  # noqa: SLF001 - internal to the library
         self._application = application
         self._operation_task: asyncio.Task[Any] | None = None
         self._is_drained = False
 
     def register(self, server: grpc.aio.Server) -> None:
         """Add this service to a gRPC server that has not been started yet."""
+        self._is_drained = False  # The member may be starting again.
         admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(self, require_admin(server, self._node.credentials))
 
     async def check_joined(self, context: Any) -> None:
@@ -158,7 +159,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     @_rpc
     async def GetClusterView(self, _: admin_pb2.GetClusterViewRequest) -> admin_pb2.GetClusterViewResponse:  # noqa: N802 - generated name, as all below
         """Return this node's view of all endpoints."""
-        runner = self._runner
+        runner = self._supervisor.current.runner
         evidence_ages = runner.access.read(lambda: compute_evidence_ages(runner.engine, runner.clock()))
         members = self._node.members()
         return admin_pb2.GetClusterViewResponse(
@@ -177,7 +178,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         """Return this node's identity, settings and counters."""
         info = self._node.info()
         local_view = self._get_local_view()
-        certificate_error = self._runner.certificate_error
+        certificate_error = self._supervisor.current.runner.certificate_error
         response = admin_pb2.GetNodeInfoResponse(
             counters=(admin_pb2.CounterView(name=name, value=value) for name, value in info.counters),
             memory_resident_bytes=get_resident_memory_bytes(),
@@ -193,7 +194,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     async def ListJobs(self, _: admin_pb2.ListJobsRequest) -> admin_pb2.ListJobsResponse:  # noqa: N802
         """Return the leader, the latest run and the next run of each role."""
         jobs = [admin_pb2.JobView(**job_to_dict(report)) for report in self._node.jobs()]
-        return admin_pb2.ListJobsResponse(jobs=jobs, now=self._runner.clock().wall)
+        return admin_pb2.ListJobsResponse(jobs=jobs, now=self._supervisor.current.runner.clock().wall)
 
     @_rpc
     async def Explain(self, request: admin_pb2.ExplainRequest) -> admin_pb2.ExplainResponse:  # noqa: N802
@@ -235,7 +236,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             await self._application.stop_serving("draining")
         if self._node.info().gossip_active:
             self._node.set_health(serving=False, reason="draining")
-            await self._loop.run(self._runner.end_gossip)
+            await self._supervisor.loop.run(self._supervisor.current.runner.end_gossip)
         return admin_pb2.DrainResponse(endpoint=endpoint)
 
     @_operation

@@ -75,7 +75,7 @@ class CallError(GossipError):
 
 
 class RemoteError(CallError):
-    """The handler raised an exception, or returned a value that cannot be sent.
+    """The handler raised an exception, or returned a value that cannot be sent. Its member logs the traceback.
 
     Args:
         endpoint: The ``host:port`` that was called.
@@ -86,11 +86,13 @@ class RemoteError(CallError):
     def __init__(self, endpoint: str, type_name: str, detail: str) -> None:
         self.type_name = type_name
         self.detail = detail
-        super().__init__(endpoint, f"the handler on {endpoint} raised {type_name}: {detail}")
+        super().__init__(
+            endpoint, f"the handler on {endpoint} raised {type_name}: {detail} (its log has the traceback)"
+        )
 
 
 class UnknownHandlerError(CallError):
-    """The member has no handler of that name. ``endpoint`` is the one that it advertises."""
+    """The member has no handler of that name."""
 
     may_have_run = False
 

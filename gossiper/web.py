@@ -93,14 +93,14 @@ class WebPage(RequestGuard):
         super().__init__(self._route, (*own_hosts, *config.web_hosts), "the setting web_hosts")
         self._node = member
         self._member = member if isinstance(member, AsyncGossiper) else member._member  # noqa: SLF001 - the same member
-        self._runner, self._loop = member._runner, member._loop  # noqa: SLF001 - internal to the library
+        self._supervisor = member._supervisor  # noqa: SLF001 - internal to the library
         self._views_cache = _BackgroundCache(self._collect_views)
         self._repairs_cache = _BackgroundCache(repairs)
         self._ring_cache = _BackgroundCache(lambda: self._record_handoffs(ring()))
         self._handoff_states: dict[str, str] = {}
         self._handoffs_read_at = float("-inf")
         self._history = EventHistory()
-        self._runner.access.run_between_changes(lambda: self._runner.subscribe(self._history))
+        self._supervisor.add_observer(self._history)
         self._routes: dict[str, Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]]] = {
             "/": self._serve_page,
             "/live": self._serve_events,
@@ -157,7 +157,7 @@ class WebPage(RequestGuard):
             if all(view.endpoint != endpoint for view in self._node.members()):
                 message = "endpoint must be the host:port of a member; use nodetool why for other endpoints\n"
                 return respond(start_response, "400 Bad Request", "text/plain", message)
-            explanation = self._loop.wait(self._member.explain, endpoint)
+            explanation = self._supervisor.loop.wait(self._member.explain, endpoint)
         except (GossipError, ValueError) as error:
             return respond(start_response, "400 Bad Request", "text/plain; charset=utf-8", f"{error}\n")
         text = format_explanation(explanation, _EXPLANATION_WIDTH)
@@ -234,7 +234,7 @@ class WebPage(RequestGuard):
         """Return a mapping from each peer to the members that it does not consider alive (None if it did not reply)."""
         member_count = len(self._node.members())
         timeout_seconds = max(_VIEWS_TIMEOUT_SECONDS_MIN, _VIEWS_TIMEOUT_SECONDS_PER_MEMBER * member_count)
-        return self._loop.wait(collect_views, self._runner, timeout_seconds)
+        return self._supervisor.loop.wait(collect_views, self._supervisor.current.runner, timeout_seconds)
 
 
 class _BackgroundCache:

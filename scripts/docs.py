@@ -56,6 +56,7 @@ API_PAGES: Final = {
         "Without a cluster": "PhiAccrualFailureDetector",
     },
     "gossiper.testing": {
+        "Isolation": "isolated",
         "Test clusters": "BlockingCluster MemoryCluster",
         "Network faults": "MemoryNetwork Fault FaultKind Crossing",
         "Virtual time": "run RunVirtual VirtualClock",

@@ -33,6 +33,8 @@ from hypothesis import find, settings, strategies
 from hypothesis.internal.conjecture import providers
 from page_runner import OpenPage, PageRunner
 
+# These tests choose their own addresses, so they use the fixtures of the plugin without its isolation.
+from gossiper.testing.plugin import blocking_cluster, memory_cluster, run_virtual, virtual_clock, virtual_runner  # noqa: F401
 from gossiper_tools.kvstore.devcluster.children import wait_until
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster
 from peerkit.tls.secret import open_user_file

@@ -64,7 +64,9 @@ class MapChange(NamedTuple):
 class _Watcher:
     """The keys that have changed since one reader last checked. Each is listed once, which bounds the memory."""
 
-    def __init__(self) -> None:
+    def __init__(self, replicator: MapReplicator) -> None:
+        self.replicator = replicator
+        """The start of the map with which the reader ends. A slow one must not continue beside its successor."""
         self.keys: dict[str, None] = {}
         self.is_changed = asyncio.Event()
 
@@ -99,14 +101,10 @@ class _MapBase(Mapping[str, Any]):
         replicator = self._replicator
         if replicator is None or not replicator.is_serving:
             raise NotRunningError(
-                f"the map {self._name!r} is not running in this process: it runs only while its gossiper does, "
-                "which must be started after any fork"
+                f"the map {self._name!r} is not running in this process: call start() on its gossiper after any "
+                "fork, or start(standby=True) in a shell or a command"
             )
         return replicator
-
-    @property
-    def _is_serving(self) -> bool:
-        return self._replicator is not None and self._replicator.is_serving
 
     # --- reads ---
 
@@ -152,12 +150,17 @@ class _MapBase(Mapping[str, Any]):
 
     @asynccontextmanager
     async def _run(self, gossiper: AsyncGossiper) -> AsyncIterator[None]:
-        replicator = self._replicator = MapReplicator(gossiper, self._name, self._path, self._clock, self._notify)
+        path = self._path
+        if path is not None:
+            path = gossiper._supervisor.locate(path)  # noqa: SLF001 - internal to the library
+        self._watchers, self._callback_tasks = WeakSet(), []  # They belong to the event loop of the previous start.
+        replicator = self._replicator = MapReplicator(gossiper, self._name, path, self._clock, self._notify)
         _replicators[self._gossiper_id, self._name] = replicator
         try:
             await replicator.start()
             replicator.on_stop.callback(gossiper.metrics.add_source(self._collect_samples, MAP_TEXTS))
-            self._start_callbacks()
+            for callback in self._callbacks:
+                self._start_callback(callback, _Watcher(replicator))
             yield
         finally:
             await run_to_completion(replicator.stop())
@@ -195,17 +198,19 @@ class _MapBase(Mapping[str, Any]):
 
     async def _wait_for_keys(self, watcher: _Watcher) -> list[str]:
         """Return the keys that have changed, which at first are all keys, or an empty list once the map has stopped."""
-        if self._is_serving and watcher not in self._watchers:
+        if watcher.replicator.is_serving and watcher not in self._watchers:
             self._watchers.add(watcher)
             watcher.keys = dict.fromkeys(self)
-        while self._is_serving and not watcher.keys:
+        while watcher.replicator.is_serving and not watcher.keys:
             watcher.is_changed.clear()
             await watcher.is_changed.wait()
         keys, watcher.keys = watcher.keys, {}
-        return list(keys) if self._is_serving else []
+        return list(keys) if watcher.replicator.is_serving else []
 
-    def _read_changes(self, keys: Iterable[str]) -> Iterator[MapChange]:
+    def _read_changes(self, watcher: _Watcher, keys: Iterable[str]) -> Iterator[MapChange]:
         for key in keys:
+            if not watcher.replicator.is_serving:
+                return
             try:
                 value = self.get(key, _MISSING)
             except NotRunningError:
@@ -215,6 +220,8 @@ class _MapBase(Mapping[str, Any]):
 
     def on_change(self, callback: Callable[[MapChange], object]) -> None:
         """Call ``callback(change)`` for everything that ``changes`` would yield. This may precede the start.
+
+        A callback that is added while the map runs lasts until the stop. Any other lasts for all later starts.
 
         Args:
             callback: A function that receives the :class:`MapChange`. An exception is logged. ``SharedMap`` calls it
@@ -229,16 +236,13 @@ class _MapBase(Mapping[str, Any]):
             raise TypeError(
                 f"callback must be a function, and can be async only for an AsyncSharedMap, got {callback!r}"
             )
-        self._callbacks.append(callback)
-        if self._is_serving:
-            self._start_callbacks()
-
-    def _start_callbacks(self) -> None:
-        while self._callbacks:
-            self._start_callback(self._callbacks.pop(0))
+        if self._replicator is not None and self._replicator.is_serving:
+            self._start_callback(callback, _Watcher(self._replicator))
+        elif callback not in self._callbacks:
+            self._callbacks.append(callback)
 
     @abstractmethod
-    def _start_callback(self, callback: Callable[[MapChange], object]) -> None:
+    def _start_callback(self, callback: Callable[[MapChange], object], watcher: _Watcher) -> None:
         """Start the task or the thread that passes every change to ``callback``."""
 
 
@@ -329,22 +333,20 @@ class AsyncSharedMap(_MapBase):
         Raises:
             NotRunningError: The map is not running.
         """
-        self._get_replicator()
-        async for change in self._watch():
+        async for change in self._watch(_Watcher(self._get_replicator())):
             yield change
 
-    async def _watch(self) -> AsyncIterator[MapChange]:
-        watcher = _Watcher()
+    async def _watch(self, watcher: _Watcher) -> AsyncIterator[MapChange]:
         while keys := await self._wait_for_keys(watcher):
-            for change in self._read_changes(keys):
+            for change in self._read_changes(watcher, keys):
                 yield change
 
-    def _start_callback(self, callback: Callable[[MapChange], object]) -> None:
-        work = self._run_callback(callback)
+    def _start_callback(self, callback: Callable[[MapChange], object], watcher: _Watcher) -> None:
+        work = self._run_callback(callback, watcher)
         self._callback_tasks.append(asyncio.create_task(work, name=f"callback of the map {self._name}"))
 
-    async def _run_callback(self, callback: Callable[[MapChange], object]) -> None:
-        async for change in self._watch():
+    async def _run_callback(self, callback: Callable[[MapChange], object], watcher: _Watcher) -> None:
+        async for change in self._watch(watcher):
             if (error := await call_in_task(callback, change)) is not None:
                 logger.error("a callback of the map %s failed", self._name, exc_info=error)
 
@@ -442,19 +444,17 @@ class SharedMap(_MapBase, MutableMapping[str, Any]):
         Raises:
             NotRunningError: The map is not running.
         """
-        self._get_replicator()
-        return self._watch()
+        return self._watch(_Watcher(self._get_replicator()))
 
-    def _watch(self) -> Iterator[MapChange]:
-        watcher = _Watcher()
+    def _watch(self, watcher: _Watcher) -> Iterator[MapChange]:
         while keys := self._gossiper.run_async(lambda _: self._wait_for_keys(watcher)):
-            yield from self._read_changes(keys)
+            yield from self._read_changes(watcher, keys)
 
-    def _start_callback(self, callback: Callable[[MapChange], object]) -> None:
-        threading.Thread(target=self._run_callback, args=[callback], daemon=True).start()
+    def _start_callback(self, callback: Callable[[MapChange], object], watcher: _Watcher) -> None:
+        threading.Thread(target=self._run_callback, args=[callback, watcher], daemon=True).start()
 
-    def _run_callback(self, callback: Callable[[MapChange], object]) -> None:
-        for change in self._watch():
+    def _run_callback(self, callback: Callable[[MapChange], object], watcher: _Watcher) -> None:
+        for change in self._watch(watcher):
             try:
                 callback(change)
             except BaseException:

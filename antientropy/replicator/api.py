@@ -104,17 +104,21 @@ class _Keyspaces:
 
     @asynccontextmanager
     async def _run(self, member: AsyncGossiper) -> AsyncIterator[None]:
-        if self._service is None:  # A member of gossiper.testing has no gRPC server.
+        service = self._service
+        if service is None:  # A member of gossiper.testing has no gRPC server.
             transport: Any = member._runner.transport  # noqa: SLF001 - internal to the library
-            self._service = _Service(
-                member, self.stores, memory.MemoryPeerTransport(transport.network, member.endpoint)
-            )
-            memory.serve(transport.network, member.endpoint, self._service.peer_service)
-        member.metrics.add_source(self._service.metrics.samples, TEXTS)
-        async with self._service:
+            service = _Service(member, self.stores, memory.MemoryPeerTransport(transport.network, member.endpoint))
+            memory.serve(transport.network, member.endpoint, service.peer_service)
+        self._service = service
+        for store in self.stores.values():
+            store.is_stopping = False
+        async with service:
+            remove_metrics = member.metrics.add_source(service.metrics.samples, TEXTS)
             try:
                 yield
             finally:
+                remove_metrics()
+                self._service = None  # A service runs only once.
                 for store in self.stores.values():
                     store.is_stopping = True  # A merge that hangs would block the stop of the service.
 

@@ -61,7 +61,7 @@ from antientropy.sharded.replica import LocalReplica
 from antientropy.sharded.reporter import INITIAL_VALUES, Reporter
 from antientropy.sharded.ring import Ring
 from antientropy.stores.base import RowStore
-from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport
+from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport, LifecycleError
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.rpc.admission import GOSSIP_ADMIN, REPAIR_ADMIN, RING_ADMIN
 from peerkit.rpc.channels import ListenError
@@ -231,7 +231,10 @@ class ShardedNode:
                 store belongs to another node, has rows from outside the cluster, or was removed from it. Also if
                 the node is a copy of a running one, or cannot replace the member that ``replace`` names.
             StoreError: The store failed.
+            LifecycleError: The node has been started before.
         """
+        if self._start_task is not None:
+            raise LifecycleError("a ShardedNode can be started only once; create a new one, with a new gossiper")
         self._start_task = asyncio.create_task(self._start(), name="antientropy node start")
         try:
             await asyncio.wait([self._start_task])

@@ -7,7 +7,7 @@ owns no keys, and rejects the calls of the application's handlers, which would o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 
 from gossiper.errors import NotRunningError
@@ -23,22 +23,18 @@ logger = get_logger(__name__)
 class Attachments:
     """The attachments of one member. One task enters and exits them all, as a task group in one of them requires."""
 
-    def __init__(self, runner: ProtocolRunner, protocol_loop: ProtocolLoop, calls: DirectCalls) -> None:
+    def __init__(
+        self,
+        runner: ProtocolRunner,
+        protocol_loop: ProtocolLoop,
+        calls: DirectCalls,
+        factories: Sequence[Callable[[], AbstractAsyncContextManager[object]]],
+    ) -> None:
         self._runner, self._protocol_loop, self._calls = runner, protocol_loop, calls
-        self._factories: list[Callable[[], AbstractAsyncContextManager[object]]] = []
+        self._factories = factories
         self._task: asyncio.Task[None] | None = None
         self._is_stopping = False
         self._is_exiting = False
-
-    @property
-    def can_exit(self) -> bool:
-        """Whether there are attachments to exit, and their event loop is still running."""
-        return self._task is not None and not self._task.done() and self._task.get_loop().is_running()
-
-    def add(self, factory: Callable[[], AbstractAsyncContextManager[object]]) -> None:
-        """Add an attachment to a member that has not been started."""
-        self._factories.append(factory)
-        self._runner.is_on_standby = True
 
     async def start(self) -> None:
         """Enter the attachments. Any event loop may call this. After a failure, call :meth:`stop`."""
@@ -47,8 +43,8 @@ class Attachments:
 
     async def stop(self) -> None:
         """Exit the attachments, unless their event loop has ended. Any event loop may call this, and more than once."""
-        self._is_stopping = self._runner.has_been_started
-        if self._task is not None and self.can_exit:
+        self._is_stopping = True
+        if self._task is not None and not self._task.done() and self._task.get_loop().is_running():
             await run_on_loop(self._task.get_loop(), self._stop(self._task))
 
     async def _start(self) -> None:
@@ -85,17 +81,16 @@ class Attachments:
                     # An attachment may have swallowed the cancellation, and stop() would then wait for ever.
                     if self._is_stopping or not self._runner.running:
                         raise asyncio.CancelledError
-                await self._protocol_loop.run(self._leave_standby)
+                await self._protocol_loop.run(self._wait_prepared)
                 entered.set_result(None)
                 await asyncio.Event().wait()
             finally:
                 self._is_exiting = True
                 await self._protocol_loop.run(self._enter_standby)
 
-    async def _leave_standby(self) -> None:
+    async def _wait_prepared(self) -> None:
         if remaining := await self._runner.wait_prepared(STALL_SECONDS_MAX, START_SECONDS_MAX):
             logger.warning("this member has started, but is not ready: %s", remaining)
-        self._runner.set_standby(is_on_standby=False)
 
     async def _enter_standby(self) -> None:
         self._runner.set_standby(is_on_standby=True)

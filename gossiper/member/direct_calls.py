@@ -26,7 +26,7 @@ from gossiper.errors import (
     UNTRUSTED,
     CallError,
     CallTimeoutError,
-    LifecycleError,
+    NotRunningError,
     OverloadedError,
     RemoteError,
     TransportError,
@@ -35,8 +35,10 @@ from gossiper.errors import (
 )
 from gossiper.member import arguments
 from gossiper.member.protocol_loop import run_on_loop
+from gossiper.member.registrations import Registrations
 from gossiper.member.runner import DELIVERY_POLL_SECONDS, ProtocolRunner
 from gossiper.v1.calls_pb2 import CallRequest, CallResponse
+from peerkit.log_queue import deferred_logging
 from peerkit.logs import get_logger
 from peerkit.tasks import DaemonPool, is_async_callable, must_propagate, shield_quietly
 from peerkit.values import TAG_BYTES, decode_value, encode_value
@@ -83,10 +85,15 @@ class DirectCalls:
         get_handler_loop: A function that returns the event loop on which async handlers run.
     """
 
-    def __init__(self, runner: ProtocolRunner, get_handler_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
+    def __init__(
+        self,
+        runner: ProtocolRunner,
+        registrations: Registrations,
+        get_handler_loop: Callable[[], asyncio.AbstractEventLoop],
+    ) -> None:
         self.get_handler_loop = get_handler_loop
         self._runner = runner
-        self._handlers: dict[str, Callable[..., object]] = {}
+        self._registrations = registrations
         self._running_counts: Counter[str] = Counter()
         self._attachment_handlers: set[str] = set()
 
@@ -94,14 +101,13 @@ class DirectCalls:
         """Register a handler. This is thread-safe."""
         if not callable(function):
             arguments.reject_type("a handler", function, "a function")
-        if self._handlers.setdefault(name, function) is not function:
-            raise LifecycleError(f"this member already has a handler named {name!r}; remove it first")
+        self._registrations.add_handler(name, function)
         if attaching_to.get() is self and self._runner.is_on_standby:
             self._attachment_handlers.add(name)
 
     def remove_handler(self, name: str) -> None:
         """Unregister a handler, if there is one. This is thread-safe."""
-        self._handlers.pop(name, None)
+        self._registrations.handlers.pop(name, None)
         self._attachment_handlers.discard(name)
 
     async def wait_for_application_handlers(self) -> None:
@@ -177,12 +183,11 @@ class DirectCalls:
             return CallResponse(outcome=CallResponse.OUTCOME_NOT_A_MEMBER, detail="belongs to another cluster")
         if not self._runner.running:
             return CallResponse(outcome=CallResponse.OUTCOME_NOT_RUNNING, detail="is starting or stopping")
-        if (handler := self._handlers.get(request.handler)) is None:
+        if (handler := self._registrations.handlers.get(request.handler)) is None:
             detail = f"has no handler named {request.handler[: limits.HANDLER_NAME_BYTES_MAX]!r}"
-            endpoint = self._runner.engine.config.endpoint
-            return CallResponse(outcome=CallResponse.OUTCOME_UNKNOWN_HANDLER, detail=detail, endpoint=endpoint)
+            return CallResponse(outcome=CallResponse.OUTCOME_UNKNOWN_HANDLER, detail=detail)
         if self._runner.is_on_standby and request.handler not in self._attachment_handlers:
-            return CallResponse(outcome=CallResponse.OUTCOME_NOT_RUNNING, detail="is starting or stopping")
+            return CallResponse(outcome=CallResponse.OUTCOME_NOT_RUNNING, detail="is starting, stopping or on standby")
         # Each handler has its own limit, so that a slow one cannot lock out the others.
         counts, name = self._running_counts, request.handler
         if counts[name] >= limits.CALLS_PER_HANDLER_MAX:
@@ -191,30 +196,35 @@ class DirectCalls:
         if is_async_callable(handler):
             counts[name] += 1
             try:
-                return await run_on_loop(self.get_handler_loop(), _run_async_handler(handler, request))
+                return await run_on_loop(self.get_handler_loop(), self._run_async_handler(handler, request))
             finally:
                 counts[name] -= 1
         # A thread cannot be cancelled, so it counts until it returns, even after the caller has given up.
-        future = asyncio.get_running_loop().run_in_executor(_POOL, _run_blocking_handler, handler, request)
+        future = asyncio.get_running_loop().run_in_executor(_POOL, self._run_blocking_handler, handler, request)
         counts[name] += 1
         future.add_done_callback(lambda _: counts.subtract([name]))
         return await shield_quietly(future)
 
+    def _run_blocking_handler(self, handler: Callable[..., object], request: CallRequest) -> CallResponse:
+        try:
+            return _describe_result(handler(*map(decode_value, request.arguments)))
+        except BaseException as error:  # noqa: BLE001 - the caller receives it
+            return self._report_failure(request, error)
 
-def _run_blocking_handler(handler: Callable[..., object], request: CallRequest) -> CallResponse:
-    try:
-        return _describe_result(handler(*map(decode_value, request.arguments)))
-    except BaseException as error:  # noqa: BLE001 - the caller receives it
-        return _describe_exception(error)
+    async def _run_async_handler(self, handler: Callable[..., Any], request: CallRequest) -> CallResponse:
+        task = asyncio.current_task()
+        try:
+            return _describe_result(await handler(*map(decode_value, request.arguments)))
+        except BaseException as error:
+            if must_propagate(error, task):
+                raise
+            return self._report_failure(request, error)
 
-
-async def _run_async_handler(handler: Callable[..., Any], request: CallRequest) -> CallResponse:
-    task = asyncio.current_task()
-    try:
-        return _describe_result(await handler(*map(decode_value, request.arguments)))
-    except BaseException as error:
-        if must_propagate(error, task):
-            raise
+    def _report_failure(self, request: CallRequest, error: BaseException) -> CallResponse:
+        # In every orderly stop, calls can reach an attachment that is closing.
+        if not (isinstance(error, NotRunningError) and self._runner.is_on_standby):
+            with deferred_logging():
+                logger.error("the handler %r raised an exception", request.handler, exc_info=error)
         return _describe_exception(error)
 
 
@@ -224,7 +234,6 @@ def _describe_result(result: object) -> CallResponse:
 
 
 def _describe_exception(error: BaseException) -> CallResponse:
-    logger.debug("a handler failed", exc_info=error)
     try:
         text = str(error)
     except BaseException:  # noqa: BLE001 - this is the application's code too
@@ -246,7 +255,7 @@ def _decode_result(endpoint: str, data: bytes) -> Any:
         case CallResponse.OUTCOME_RAISED:
             raise RemoteError(endpoint, response.type_name, response.detail)
         case CallResponse.OUTCOME_UNKNOWN_HANDLER:
-            raise UnknownHandlerError(response.endpoint, message)
+            raise UnknownHandlerError(endpoint, message)
         case CallResponse.OUTCOME_OVERLOADED:
             raise OverloadedError(endpoint, message)
         case CallResponse.OUTCOME_NOT_A_MEMBER | CallResponse.OUTCOME_NOT_RUNNING:

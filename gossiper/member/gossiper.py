@@ -1,19 +1,19 @@
 """The public API of a cluster member: ``AsyncGossiper`` for asyncio and ``Gossiper`` for synchronous code.
 
-Both classes delegate to ``ProtocolRunner``, which runs the protocol.
+Both classes delegate to ``Supervisor``, which starts and stops the member, and to ``ProtocolRunner``, which runs the
+protocol.
 """
 
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import functools
-import os
+import signal
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
 from datetime import tzinfo
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
 from gossiper import limits
 from gossiper.config import GossipConfig
@@ -26,19 +26,17 @@ from gossiper.errors import (
     DeliveryError,
     JoinError,
     LifecycleError,
-    LocalStateError,
     PublishError,
+    UnknownHandlerError,
     UnreachableError,
 )
 from gossiper.member import arguments
-from gossiper.member.attachments import Attachments
 from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
-from gossiper.member.direct_calls import DirectCalls, attaching_to
-from gossiper.member.jobs import TaskJobs, ThreadJobs, build_schedule
+from gossiper.member.direct_calls import attaching_to
+from gossiper.member.jobs import build_callback, build_leader_job, build_schedule
 from gossiper.member.lazy_admin import add_admin_service
 from gossiper.member.protocol_loop import (
-    ProtocolLoop,
     check_not_forked,
     check_not_in_async_handler,
     get_handler_loop,
@@ -46,9 +44,10 @@ from gossiper.member.protocol_loop import (
     wait_on_loop,
 )
 from gossiper.member.reports import LeaveReport
-from gossiper.member.runner import Clock, ProtocolRunner, system_clock
+from gossiper.member.runner import Clock, system_clock
 from gossiper.member.runs import Run, Tenure
-from gossiper.member.watchdog import ApplicationWatchdog
+from gossiper.member.signals import handle_stop_signals
+from gossiper.member.supervisor import Supervisor
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult
 from gossiper.transport.base import Transport
@@ -82,7 +81,8 @@ def _in_protocol_loop(
 class AsyncGossiper(GossiperBase):
     """A cluster member for asyncio applications.
 
-    Use it as an async context manager, or call :meth:`start` and :meth:`stop`. A stopped gossiper cannot be restarted.
+    Use it as an async context manager, or call :meth:`start` and :meth:`stop`. It can start again after a stop,
+    also on another event loop.
 
     The protocol runs in a dedicated thread, so it keeps running while the application blocks its event loop. If the
     loop stays blocked, the node reports itself as up but not serving.
@@ -140,18 +140,16 @@ class AsyncGossiper(GossiperBase):
             arguments.reject_type("metrics", metrics, "a GossipMetrics")
         metrics = GossipMetrics() if metrics is None else metrics
         own_thread = transport is None if own_thread is None else own_thread
-        self._application_loop: asyncio.AbstractEventLoop
-        self._services: list[Callable[[grpc.aio.Server], None]] = []
-        register_services = functools.partial(self._register_services, is_relayed=own_thread)
-        services = (register_services, functools.partial(add_admin_service, self))
-        runner = ProtocolRunner(config, services=services, transport=transport, clock=clock, metrics=metrics)
-        if own_thread:
-            runner.watchdog = ApplicationWatchdog(min(1.0, max(0.1, config.acceptable_pause_seconds / 3)))
-        calls = DirectCalls(runner, lambda: self._application_loop)
-        runner.transport.call_handler = calls.serve
-        super().__init__(runner, ProtocolLoop(own_thread=own_thread), calls)
-        self._jobs = TaskJobs(runner, self._loop, self.events, calls)
-        self._attachments = Attachments(runner, self._loop, calls)
+        supervisor = Supervisor(
+            config,
+            own_thread=own_thread,
+            transport=transport,
+            clock=clock,
+            metrics=metrics,
+            subscribe=self.events,
+            add_admin_service=functools.partial(add_admin_service, self),
+        )
+        super().__init__(supervisor)
 
     async def __aenter__(self) -> Self:
         """Start the gossiper and return it."""
@@ -168,42 +166,57 @@ class AsyncGossiper(GossiperBase):
             if error_type is None:  # It is logged too, and must not hide an exception of the application.
                 raise
 
-    async def start(self) -> None:
+    async def start(self, *, standby: bool = False) -> None:
         """Open the port, join the cluster, and start the attachments and the jobs.
 
         This returns once the member has joined and its attachments have caught up, after 2 seconds without progress,
         or after 10 seconds in all. The rest continues in the background. Until it has joined or founded a cluster, the
         member answers from what it knows, does not lead and is not ready. Use :meth:`wait_joined` to insist on a join.
 
+        If the member is running, this returns immediately. Concurrent calls wait for the same start. After a stop, the
+        member starts as a new process would, but keeps its attachments, services, handlers and jobs. Adding one of
+        those handlers or jobs again replaces its function.
+
         If an attachment cannot be entered, the member stops and raises its error.
 
+        Args:
+            standby: If True, the member runs no jobs and no handlers, owns no keys and is not ready, until it is
+                started without this argument. Use it in a shell or a command that needs only maps or makes calls.
+
         Raises:
-            LocalStateError: The port is in use, the data directory is locked, corrupt, full or read-only, or this
-                gossiper has already been started.
-            NotRunningError: :meth:`stop` was called during startup.
+            LocalStateError: The port is in use, or the data directory is locked, corrupt, full or read-only.
+            NotRunningError: :meth:`stop` is in progress, or was called during startup.
             asyncio.CancelledError: The call was canceled. All resources have been released.
         """
-        if self._runner.has_been_started:
-            raise LocalStateError("this gossiper has already been started; create a new one")
-        self._runner.has_been_started = True
-        self._application_loop = asyncio.get_running_loop()
-        if self._runner.watchdog is not None and not self._loop.is_protocol_thread():
-            timeout_seconds = max(1.0, self.config.acceptable_pause_seconds)
-            self._runner.watchdog.monitor_loop(self._application_loop, timeout_seconds)
+        arguments.check_flag("standby", standby)
+        if not self._supervisor.is_started(standby=standby):
+            await self._supervisor.start(standby=standby)
+
+    async def run_until_signal(self) -> None:
+        """Start this member if necessary, wait for SIGINT or SIGTERM, and stop it. Await this in the main thread.
+
+        It also returns after :meth:`stop`. The previous signal handlers are restored before the shutdown.
+
+        Raises:
+            LifecycleError: The member has stopped because of a :attr:`failure`.
+            GossipError: :meth:`start` or :meth:`stop` has failed.
+        """
+
+        async def serve() -> None:
+            await self.start()
+            await self.wait_stopped()
+
+        task = asyncio.create_task(serve())
         try:
-            await self._loop.run(self._runner.start)
-        except asyncio.CancelledError:
-            await self.stop()  # wait until all resources are released
-            raise
-        try:
-            await self._attachments.start()
-        except BaseException:
-            with contextlib.suppress(DeliveryError):  # It is logged too, and must not hide the cause.
-                await self.stop()
-            raise
-        if not self._loop.is_protocol_thread():
-            atexit.register(self._stop_at_exit, os.getpid())
-        self._jobs.start()
+            with handle_stop_signals(lambda *_: task.get_loop().call_soon_threadsafe(task.cancel)):
+                await asyncio.wait([task])
+        finally:
+            task.cancel()
+            await self.stop()
+        if not task.cancelled():
+            task.result()
+        if self.failure is not None:
+            raise LifecycleError(self.failure)
 
     async def wait_joined(self) -> None:
         """Wait until this member has joined or founded a cluster, and its attachments have caught up.
@@ -223,10 +236,6 @@ class AsyncGossiper(GossiperBase):
             raise JoinError(f"this member has joined, but makes no progress in {remaining}")
         self._runner.check_running()
 
-    def _stop_at_exit(self, owner_pid: int) -> None:
-        if os.getpid() == owner_pid:  # a forked child must not stop its parent's gossiper
-            self._loop.wait(self._stop_after_jobs if self._attachments.can_exit else self._runner.stop)
-
     def attach(self, factory: Callable[[AsyncGossiper], AbstractAsyncContextManager[object]]) -> None:
         """Let this member start and stop a resource, on the event loop on which the gossiper is started.
 
@@ -245,12 +254,9 @@ class AsyncGossiper(GossiperBase):
         """
         if not callable(factory):
             arguments.reject_type("factory", factory, "a function")
-        if self._runner.has_been_started:
-            raise LifecycleError(
-                "cannot attach to a gossiper that has been started; create its attachments before the "
-                "start, or in the setup function of a test cluster's start_node()"
-            )
-        self._attachments.add(lambda: factory(self))
+        advice = "create its attachments before the start, or in the setup function of a test cluster's start_node()"
+        self._supervisor.check_not_started("attach to", advice)
+        self._supervisor.registrations.attachments.append(lambda: factory(self))
 
     def add_service(self, register: Callable[[grpc.aio.Server], None]) -> None:
         """Add a gRPC service to this node's server. It runs on the event loop on which the gossiper is started.
@@ -263,17 +269,8 @@ class AsyncGossiper(GossiperBase):
         """
         if not callable(register):
             arguments.reject_type("register", register, "a function")
-        if self._runner.has_been_started:
-            raise LifecycleError("cannot add a service to a gossiper that has been started; pass one that has not")
-        self._services.append(register)
-
-    def _register_services(self, server: grpc.aio.Server, *, is_relayed: bool) -> None:
-        if is_relayed and self._services:  # A Gossiper without services needs no thread for them.
-            from gossiper.transport.services import ApplicationServer  # noqa: PLC0415 - in-memory users need no gRPC
-
-            server = cast("grpc.aio.Server", ApplicationServer(server, self._calls.get_handler_loop()))
-        for register in self._services:
-            register(server)
+        self._supervisor.check_not_started("add a service to", "pass one that has not")
+        self._supervisor.registrations.services.append(register)
 
     async def stop(self) -> None:
         """Deliver what is still queued, announce the shutdown to the peers, and release all resources.
@@ -286,18 +283,7 @@ class AsyncGossiper(GossiperBase):
         Raises:
             DeliveryError: No peer acknowledged a broadcast or a published value. The gossiper has stopped.
         """
-        self._jobs.exempt_caller()
-        await asyncio.shield(self._stop_after_jobs())  # The shutdown continues even if this call is cancelled.
-
-    async def _stop_after_jobs(self) -> None:
-        await self._jobs.end_leader_jobs()
-        try:
-            await self._attachments.stop()
-            await self._loop.run(self._runner.stop)
-        finally:
-            if not self._runner.running:  # Otherwise the event loop is closing, and the exit must finish the shutdown.
-                atexit.unregister(self._stop_at_exit)
-            await self._jobs.finish_callbacks()
+        await self._supervisor.current.stop()
 
     async def abort(self) -> None:
         """Stop immediately to simulate a crash in tests.
@@ -305,8 +291,9 @@ class AsyncGossiper(GossiperBase):
         No peer is notified and nothing more is written to disk. Subscriptions end, and pending :meth:`publish` calls
         raise ``NotRunningError``. The attachments are exited afterward. This method is idempotent.
         """
-        await self._loop.run(self._runner.abort)
-        await self._attachments.stop()
+        incarnation = self._supervisor.current
+        await self._loop.run(incarnation.runner.abort)
+        await incarnation.attachments.stop()
 
     async def wait_stopped(self) -> str | None:
         """Wait until this gossiper has stopped.
@@ -314,10 +301,11 @@ class AsyncGossiper(GossiperBase):
         Returns:
             The value of ``failure``, which is None after a normal stop.
         """
-        await self._loop.run(self._runner.wait_stopped)
-        if self.failure is not None:  # A program that exits now would break off the cleanup of the attachments.
-            await self._attachments.stop()
-        return self.failure
+        incarnation = self._supervisor.current
+        await self._loop.run(incarnation.runner.wait_stopped)
+        if incarnation.runner.failure is not None:  # An exit would now break off the cleanup of the attachments.
+            await incarnation.attachments.stop()
+        return incarnation.runner.failure
 
     def run_periodically(
         self,
@@ -353,10 +341,9 @@ class AsyncGossiper(GossiperBase):
                 ``interval_seconds`` and ``cron`` is given.
             ValueError: An argument is invalid.
             LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
-            NotRunningError: The gossiper has stopped.
         """
         schedule = build_schedule(interval_seconds, cron, timezone, self.config.interval_seconds)
-        self._jobs.add_leader_job(role, function, schedule, timeout_seconds)
+        self._supervisor.add_job(build_leader_job(role, function, schedule, timeout_seconds, is_async=True))
 
     def run_while_leader(self, role: str, function: Callable[[Tenure], Awaitable[object]]) -> None:
         """Run ``function(tenure)`` whenever this member becomes the leader of ``role``.
@@ -374,9 +361,8 @@ class AsyncGossiper(GossiperBase):
             TypeError: An argument has the wrong type, or ``function`` does not accept one argument.
             ValueError: ``role`` is invalid.
             LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
-            NotRunningError: The gossiper has stopped.
         """
-        self._jobs.add_leader_job(role, function)
+        self._supervisor.add_job(build_leader_job(role, function, is_async=True))
 
     def on_event(self, callback: Callable[[Event], object]) -> None:
         """Call ``callback(event)`` for everything that :meth:`events` would yield, in order.
@@ -384,14 +370,15 @@ class AsyncGossiper(GossiperBase):
         This may be called before the start. The callback runs in a task on the event loop on which the gossiper was
         started, so it cannot delay gossip. An exception is logged.
 
+        A callback that is added while the member runs lasts until the stop. Any other lasts for all later starts.
+
         Args:
             callback: A function or coroutine function that receives the event.
 
         Raises:
             TypeError: ``callback`` cannot be called with one argument.
-            NotRunningError: The gossiper has stopped.
         """
-        self._jobs.add_callback(callback)
+        self._supervisor.add_job(build_callback(callback, is_async=True))
 
     async def call(self, endpoint: str, name: str, *values: Any, timeout_seconds: float = 5.0) -> Any:
         """Call a :meth:`handler` of one member, which may be this one. The call is never repeated.
@@ -423,7 +410,10 @@ class AsyncGossiper(GossiperBase):
         serving: bool | None = None,
         timeout_seconds: float = 5.0,
     ) -> Any:
-        """Call a handler on the :meth:`owner` of ``key``. A call that was certainly not delivered goes to the next one.
+        """Call a handler on the first of the :meth:`owners` of ``key`` that has it.
+
+        A call that was certainly not delivered also goes to the next owner. Each member that is skipped costs a round
+        trip, so use ``where`` if most members lack the handler.
 
         Args:
             key: An arbitrary string, such as a customer id.
@@ -437,13 +427,14 @@ class AsyncGossiper(GossiperBase):
             The result of the handler.
 
         Raises:
+            UnknownHandlerError: No member has the handler.
             UnreachableError: No member matches or can be reached. The other errors are those of :meth:`call`.
         """
         request = self._prepare_call(name, values, timeout_seconds)
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_seconds
         tried: set[str] = set()
-        failure = UnreachableError("", f"no live member can own the key {key!r}", may_have_run=False)
+        failure: CallError | None = None
         while (seconds_left := deadline - clock()) > 0:
             owners = self.owners(key, len(tried) + 1, where=where, serving=serving)
             endpoint = next((owner.endpoint for owner in owners if owner.endpoint not in tried), None)
@@ -456,7 +447,9 @@ class AsyncGossiper(GossiperBase):
                 if error.may_have_run:
                     raise
                 failure = error
-        raise failure
+            except UnknownHandlerError as error:
+                failure = failure or error  # A member that was unreachable may have the handler.
+        raise failure or UnreachableError("", f"no live member can own the key {key!r}", may_have_run=False)
 
     async def call_all(
         self,
@@ -713,9 +706,7 @@ class Gossiper(GossiperBase):
     ) -> None:
         config = resolve_config(config, settings)
         self._member = AsyncGossiper(config, own_thread=True, transport=transport, metrics=metrics)
-        super().__init__(self._member._runner, self._member._loop, self._member._calls)  # noqa: SLF001 - the same member
-        self._calls.get_handler_loop = get_handler_loop
-        self._jobs = ThreadJobs(self._runner, self._loop, self.events)
+        super().__init__(self._member._supervisor)  # noqa: SLF001 - the same member
 
     def __enter__(self) -> Self:
         """Start the gossiper and return it."""
@@ -748,26 +739,55 @@ class Gossiper(GossiperBase):
             ValueError: ``within_seconds`` is not above 0.
         """
         within_seconds = arguments.check_seconds("within_seconds", within_seconds, allow_zero=False)
-        if not self._jobs.guard_current_job(within_seconds) and self._runner.watchdog is not None:
+        is_in_job = self._supervisor.current.thread_jobs.guard_current_job(within_seconds)
+        if not is_in_job and self._runner.watchdog is not None:
             self._runner.watchdog.record_heartbeat(within_seconds)
 
-    def start(self) -> None:
+    def start(self, *, standby: bool = False) -> None:
         """Open the port, join the cluster, and start the attachments and the jobs. The interpreter's exit stops them.
 
         This returns once the member has joined and its attachments have caught up, after 2 seconds without progress,
         or after 10 seconds in all. The rest continues in the background. Until it has joined or founded a cluster, the
         member answers from what it knows, does not lead and is not ready. Use :meth:`wait_joined` to insist on a join.
 
+        If the member is running, this returns immediately. Concurrent calls wait for the same start. After a stop, the
+        member starts as a new process would, but keeps its attachments, services, handlers and jobs. Adding one of
+        those handlers or jobs again replaces its function.
+
         If an attachment cannot be entered, the member stops and raises its error.
 
+        Args:
+            standby: If True, the member runs no jobs and no handlers, owns no keys and is not ready, until it is
+                started without this argument. Use it in a shell or a command that needs only maps or makes calls.
+
         Raises:
-            LocalStateError: The port is in use, the data directory is locked, corrupt, full or read-only, or this
-                gossiper has already been started.
-            NotRunningError: :meth:`stop` was called during startup.
+            LocalStateError: The port is in use, or the data directory is locked, corrupt, full or read-only.
+            NotRunningError: :meth:`stop` is in progress, or was called during startup.
         """
-        self._start()
-        atexit.register(self._stop_at_exit, os.getpid())
-        self._jobs.start()
+        arguments.check_flag("standby", standby)
+        if not self._supervisor.is_started(standby=standby):
+            check_not_in_async_handler()
+            self._loop.wait(self._supervisor.start, standby=standby)
+        if self._supervisor.current.is_running:
+            self._supervisor.current.thread_jobs.start_pending()
+
+    def run_until_signal(self) -> None:
+        """Start this member if necessary, wait for SIGINT or SIGTERM, and stop it. Call this in the main thread.
+
+        It also returns after :meth:`stop`. The previous signal handlers are restored before the shutdown.
+
+        Raises:
+            LifecycleError: The member has stopped because of a :attr:`failure`.
+            GossipError: :meth:`start` or :meth:`stop` has failed.
+        """
+        try:
+            with contextlib.suppress(KeyboardInterrupt), handle_stop_signals(signal.default_int_handler):
+                self.start()
+                self.wait_stopped()
+        finally:
+            self.stop()
+        if self.failure is not None:
+            raise LifecycleError(self.failure)
 
     def stop(self) -> None:
         """Deliver what is still queued, announce the shutdown to the peers, and release all resources.
@@ -779,15 +799,8 @@ class Gossiper(GossiperBase):
             DeliveryError: No peer acknowledged a broadcast or a published value. The gossiper has stopped.
         """
         check_not_forked()
-        try:
-            self._jobs.end_leader_jobs()
-        finally:
-            try:
-                self._stop()
-            finally:
-                if not self._runner.running:  # Otherwise this call was interrupted, and the exit must finish it.
-                    atexit.unregister(self._stop_at_exit)
-                self._jobs.finish_callbacks()
+        check_not_in_async_handler()
+        self._supervisor.current.stop_blocking()
 
     def run_periodically(
         self,
@@ -824,10 +837,9 @@ class Gossiper(GossiperBase):
                 ``interval_seconds`` and ``cron`` is given.
             ValueError: An argument is invalid.
             LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
-            NotRunningError: The gossiper has stopped.
         """
         schedule = build_schedule(interval_seconds, cron, timezone, self.config.interval_seconds)
-        self._jobs.add_leader_job(role, function, schedule, timeout_seconds)
+        self._supervisor.add_job(build_leader_job(role, function, schedule, timeout_seconds, is_async=False))
 
     def run_while_leader(self, role: str, function: Callable[[Tenure], object]) -> None:
         """Run ``function(tenure)`` whenever this member becomes the leader of ``role``.
@@ -844,9 +856,8 @@ class Gossiper(GossiperBase):
             TypeError: An argument has the wrong type, or ``function`` does not accept one argument.
             ValueError: ``role`` is invalid.
             LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
-            NotRunningError: The gossiper has stopped.
         """
-        self._jobs.add_leader_job(role, function)
+        self._supervisor.add_job(build_leader_job(role, function, is_async=False))
 
     def on_event(self, callback: Callable[[Event], object]) -> None:
         """Call ``callback(event)`` for everything that :meth:`events` would yield, in order.
@@ -854,14 +865,15 @@ class Gossiper(GossiperBase):
         This may be called before the start. The callback runs in a thread of its own, so it cannot delay gossip. An
         exception is logged.
 
+        A callback that is added while the member runs lasts until the stop. Any other lasts for all later starts.
+
         Args:
             callback: A function that receives the event.
 
         Raises:
             TypeError: ``callback`` cannot be called with one argument.
-            NotRunningError: The gossiper has stopped.
         """
-        self._jobs.add_callback(callback)
+        self._supervisor.add_job(build_callback(callback, is_async=False))
 
     def attach(self, factory: Callable[[AsyncGossiper], AbstractAsyncContextManager[object]]) -> None:
         """Let this member start and stop a resource, as :meth:`AsyncGossiper.attach` does.
@@ -919,12 +931,6 @@ class Gossiper(GossiperBase):
             arguments.reject_type("function", function, "a coroutine function")
         return wait_on_loop(get_handler_loop(), function(self._member))
 
-    def _stop_at_exit(self, owner_pid: int) -> None:
-        if os.getpid() == owner_pid:  # a forked child must not stop its parent's gossiper
-            self.stop()
-
-    _start = _make_blocking(AsyncGossiper.start)
-    _stop = _make_blocking(AsyncGossiper.stop)
     abort = _make_blocking(AsyncGossiper.abort)
     wait_joined = _make_blocking(AsyncGossiper.wait_joined)
     wait_stopped = _make_blocking(AsyncGossiper.wait_stopped)

@@ -147,13 +147,13 @@ class ProtocolLoop:
     """
 
     def __init__(self, *, own_thread: bool) -> None:
-        self._own_thread = own_thread
+        self.own_thread = own_thread
         self._caller_loop: asyncio.AbstractEventLoop | None = None
         """The event loop that runs the protocol when there is no dedicated thread."""
 
     def is_protocol_thread(self) -> bool:
         """Return True if the caller is on the protocol thread, or if there is no dedicated thread."""
-        return not self._own_thread or get_running_loop_or_none() is _get_protocol_loop()
+        return not self.own_thread or get_running_loop_or_none() is _get_protocol_loop()
 
     async def run(self, function: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **options: P.kwargs) -> T:
         """Await ``function(...)`` on the protocol loop and return its result."""
@@ -165,7 +165,7 @@ class ProtocolLoop:
     def wait(self, function: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **options: P.kwargs) -> T:
         """Run the coroutine ``function(...)`` on the protocol loop, blocking the current thread until it finishes."""
         # Get the loop first, so that no coroutine is created if the fork check fails.
-        loop = self._caller_loop if self._caller_loop is not None and not self._own_thread else _get_protocol_loop()
+        loop = self._caller_loop if self._caller_loop is not None and not self.own_thread else _get_protocol_loop()
         return wait_on_loop(loop, function(*args, **options))
 
     def call(self, function: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:

@@ -2,8 +2,9 @@
 
 ``MemoryCluster`` starts gossipers on an in-memory network. ``run`` runs a coroutine on a virtual-time event loop, where
 waiting takes no real time, and ``VirtualClock`` is the clock of one node on such a loop. ``BlockingCluster`` does the
-same as ``MemoryCluster`` for synchronous programs, in real time. ``gossiper.testing.plugin`` provides pytest
-fixtures. See ``docs/testing.md``.
+same as ``MemoryCluster`` for synchronous programs, in real time. ``isolated`` keeps an application's own members away
+from all others. ``gossiper.testing.plugin`` does that for every test of pytest, and provides fixtures. See
+``docs/testing.md``.
 """
 
 from collections.abc import Callable
@@ -11,6 +12,7 @@ from typing import Any
 
 from gossiper.testing.blocking import BlockingCluster
 from gossiper.testing.cluster import MemoryCluster
+from gossiper.testing.isolation import isolated
 from gossiper.testing.virtual_loop import (
     VirtualClock,
     VirtualDeadlockError,
@@ -33,5 +35,6 @@ __all__ = [
     "VirtualClock",
     "VirtualDeadlockError",
     "VirtualLimitError",
+    "isolated",
     "run",
 ]

@@ -1,4 +1,7 @@
-"""Fixtures for pytest. Enable them with ``pytest_plugins = ["gossiper.testing.plugin"]`` in the root ``conftest.py``.
+"""A plugin for pytest. Enable it with ``pytest_plugins = ["gossiper.testing.plugin"]`` in the root ``conftest.py``.
+
+It isolates each test as ``gossiper.testing.isolated`` does. A member that starts in a fixture with a wider scope is
+isolated too, and lasts as long as that scope.
 
 The plugin is deliberately not registered on installation, so that the library does not add fixtures and import time to
 every pytest run.
@@ -19,12 +22,48 @@ Such tests need no other plugin, and do not conflict with plugins that run ``asy
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack
+from typing import Final
 
 import pytest
 
-from gossiper.testing import BlockingCluster, MemoryCluster, RunVirtual, VirtualClock
+from gossiper.member.sandbox import Sandbox
+from gossiper.testing import BlockingCluster, MemoryCluster, RunVirtual, VirtualClock, isolated
 from gossiper.testing.virtual_loop import VirtualRunner
+
+_SANDBOX_KEY: Final = pytest.StashKey[Sandbox]()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Isolate the members that start outside of tests and fixtures, for example during an import."""
+    exit_stack = ExitStack()
+    exit_stack.enter_context(isolated())
+    config.add_cleanup(exit_stack.close)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, object, object]:
+    """Set up a fixture in the sandbox of its scope."""
+    if request.scope == "function":
+        return (yield)
+    node = request.node
+    if _SANDBOX_KEY not in node.stash:
+        sandbox = node.stash[_SANDBOX_KEY] = Sandbox()
+
+        def close() -> None:
+            del node.stash[_SANDBOX_KEY]  # A module is set up again if its tests are not consecutive.
+            sandbox.close()
+
+        node.addfinalizer(close)
+    with node.stash[_SANDBOX_KEY].activate():
+        return (yield)
+
+
+@pytest.fixture(autouse=True)
+def _isolate_members() -> Iterator[None]:
+    with isolated():
+        yield
 
 
 @pytest.fixture

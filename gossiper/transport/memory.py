@@ -25,7 +25,7 @@ _T = TypeVar("_T")
 
 
 class MemoryTransport:
-    """A gossip transport over a ``MemoryNetwork``. It can be started only once.
+    """A gossip transport over a ``MemoryNetwork``.
 
     ``MemoryCluster`` creates one for each member. Create one yourself to attach a member that you configure directly.
 
@@ -52,7 +52,6 @@ class MemoryTransport:
         self._endpoint = endpoint
         self._coder = MessageCoder(GossipMetrics() if metrics is None else metrics)
         self.call_handler: CallHandler | None = None
-        self._started = False
         self._running = False
 
     async def start(self, handler: Handler) -> str:
@@ -65,10 +64,10 @@ class MemoryTransport:
             The endpoint that was bound, with its actual port.
 
         Raises:
-            LocalStateError: If the transport was started before, or the endpoint is in use.
+            LocalStateError: If the transport is running, or the endpoint is in use.
         """
-        if self._started:
-            raise LocalStateError("this transport has already been started; create a new one")
+        if self._running:
+            raise LocalStateError("this transport has already been started")
         host, port = parse_endpoint(self._endpoint)
         endpoint = format_endpoint(host, port or FIRST_PORT)
         while self.network.is_serving(endpoint, SERVICE):
@@ -84,7 +83,7 @@ class MemoryTransport:
         if (call_handler := self.call_handler) is not None:
             self.network.serve(endpoint, CALL_SERVICE, lambda _method, data, _source: call_handler(data))
         self._endpoint = endpoint
-        self._started = self._running = True
+        self._running = True
         return endpoint
 
     async def send(self, peer: str, request: Request, timeout_seconds: float) -> Reply:

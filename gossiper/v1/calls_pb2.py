@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17gossiper/v1/calls.proto\x12\x0bgossiper.v1\"G\n\x0b\x43\x61llRequest\x12\x14\n\x0c\x63luster_name\x18\x01 \x01(\t\x12\x0f\n\x07handler\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x03(\x0c\"\xbe\x02\n\x0c\x43\x61llResponse\x12\x32\n\x07outcome\x18\x01 \x01(\x0e\x32!.gossiper.v1.CallResponse.Outcome\x12\x0e\n\x06result\x18\x02 \x01(\x0c\x12\x11\n\ttype_name\x18\x03 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x04 \x01(\t\x12\x10\n\x08\x65ndpoint\x18\x05 \x01(\t\"\xb4\x01\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x14\n\x10OUTCOME_RETURNED\x10\x01\x12\x12\n\x0eOUTCOME_RAISED\x10\x02\x12\x1b\n\x17OUTCOME_UNKNOWN_HANDLER\x10\x03\x12\x16\n\x12OUTCOME_OVERLOADED\x10\x04\x12\x18\n\x14OUTCOME_NOT_A_MEMBER\x10\x05\x12\x17\n\x13OUTCOME_NOT_RUNNING\x10\x06\x32J\n\x0b\x43\x61llService\x12;\n\x04\x43\x61ll\x12\x18.gossiper.v1.CallRequest\x1a\x19.gossiper.v1.CallResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17gossiper/v1/calls.proto\x12\x0bgossiper.v1\"G\n\x0b\x43\x61llRequest\x12\x14\n\x0c\x63luster_name\x18\x01 \x01(\t\x12\x0f\n\x07handler\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x03(\x0c\"\xb2\x02\n\x0c\x43\x61llResponse\x12\x32\n\x07outcome\x18\x01 \x01(\x0e\x32!.gossiper.v1.CallResponse.Outcome\x12\x0e\n\x06result\x18\x02 \x01(\x0c\x12\x11\n\ttype_name\x18\x03 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x04 \x01(\t\"\xb4\x01\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x14\n\x10OUTCOME_RETURNED\x10\x01\x12\x12\n\x0eOUTCOME_RAISED\x10\x02\x12\x1b\n\x17OUTCOME_UNKNOWN_HANDLER\x10\x03\x12\x16\n\x12OUTCOME_OVERLOADED\x10\x04\x12\x18\n\x14OUTCOME_NOT_A_MEMBER\x10\x05\x12\x17\n\x13OUTCOME_NOT_RUNNING\x10\x06J\x04\x08\x05\x10\x06\x32J\n\x0b\x43\x61llService\x12;\n\x04\x43\x61ll\x12\x18.gossiper.v1.CallRequest\x1a\x19.gossiper.v1.CallResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,9 +25,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CALLREQUEST']._serialized_start=40
   _globals['_CALLREQUEST']._serialized_end=111
   _globals['_CALLRESPONSE']._serialized_start=114
-  _globals['_CALLRESPONSE']._serialized_end=432
-  _globals['_CALLRESPONSE_OUTCOME']._serialized_start=252
-  _globals['_CALLRESPONSE_OUTCOME']._serialized_end=432
-  _globals['_CALLSERVICE']._serialized_start=434
-  _globals['_CALLSERVICE']._serialized_end=508
+  _globals['_CALLRESPONSE']._serialized_end=420
+  _globals['_CALLRESPONSE_OUTCOME']._serialized_start=234
+  _globals['_CALLRESPONSE_OUTCOME']._serialized_end=414
+  _globals['_CALLSERVICE']._serialized_start=422
+  _globals['_CALLSERVICE']._serialized_end=496
 # @@protoc_insertion_point(module_scope)

@@ -87,7 +87,6 @@ class CallResponse(_message.Message):
     RESULT_FIELD_NUMBER: _builtins.int
     TYPE_NAME_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
-    ENDPOINT_FIELD_NUMBER: _builtins.int
     outcome: Global___CallResponse.Outcome.ValueType
     result: _builtins.bytes
     """The value that the handler returned."""
@@ -95,8 +94,6 @@ class CallResponse(_message.Message):
     """The name of the class of the exception that the handler raised."""
     detail: _builtins.str
     """A human-readable description of the failure."""
-    endpoint: _builtins.str
-    """With OUTCOME_UNKNOWN_HANDLER, the endpoint that the receiver advertises. The caller may have used another name."""
     def __init__(
         self,
         *,
@@ -104,11 +101,10 @@ class CallResponse(_message.Message):
         result: _builtins.bytes = ...,
         type_name: _builtins.str = ...,
         detail: _builtins.str = ...,
-        endpoint: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "endpoint", b"endpoint", "outcome", b"outcome", "result", b"result", "type_name", b"type_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "outcome", b"outcome", "result", b"result", "type_name", b"type_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,8 +40,6 @@ from gossiper.explain.text import WIDTH_MAX, WIDTH_MIN, format_duration, format_
 from gossiper.member.reports import build_failure_detector_report, compute_evidence_ages
 from gossiper.testing import MemoryCluster, RunVirtual
 
-pytest_plugins = ["gossiper.testing.plugin"]
-
 A, B, C, D, E = (f"10.0.0.{number}:7000" for number in range(5))
 
 

@@ -120,8 +120,8 @@ GONE_EXPIRE_SECONDS: Final = 3 * 86_400
 #: The cap on how far ahead an expiry time may be. A later one must come from a wrong clock.
 GONE_EXPIRE_SECONDS_MAX: Final = 30 * 86_400
 
-#: The reason in HEALTH while a member starts or stops its attachments. Unlike any other, it takes the member's keys.
-STANDBY_REASON: Final = "its attachments are not running"
+#: The reason in HEALTH while a member runs no handlers and no jobs. Unlike any other, it takes the member's keys.
+STANDBY_REASON: Final = "it is starting, stopping or on standby"
 
 
 def parse_status(value: str | None) -> str:

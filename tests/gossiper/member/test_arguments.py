@@ -44,7 +44,7 @@ FUNCTION = Kind(do_nothing, (None, "f", 42))
 KINDS = {
     **dict.fromkeys(("key", "key_prefix", "status"), TEXT),
     **dict.fromkeys(("name", "role"), NAME),
-    **dict.fromkeys(("serving", "alive", "force", "cut", "wait", "quiet"), FLAG),
+    **dict.fromkeys(("serving", "alive", "force", "cut", "wait", "quiet", "standby"), FLAG),
     **dict.fromkeys(("timeout_seconds", "within_seconds", "interval_seconds"), SECONDS),
     **dict.fromkeys(("function", "callback", "register", "factory"), FUNCTION),
     "reason": Kind("x", NOT_TEXT),

@@ -17,9 +17,6 @@ from gossiper.core.model.versions import GENERATION_STEP, Now
 from gossiper.testing import MemoryCluster, RunVirtual, VirtualClock, run
 from gossiper.testing.virtual_loop import VirtualTimeError
 
-pytest_plugins = ["gossiper.testing.plugin"]
-
-
 # -- documentation ----------------------------------------------------------------------------------------------------
 
 

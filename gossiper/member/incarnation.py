@@ -1,0 +1,148 @@
+"""One start of a member, with everything that cannot outlast its stop: the engine, the port, the tasks and the threads.
+
+The parts start in the order of protocol, attachments, handlers and jobs, and stop in the reverse order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from enum import Enum, auto
+
+from gossiper.errors import DeliveryError, NotRunningError
+from gossiper.member.attachments import Attachments
+from gossiper.member.direct_calls import DirectCalls
+from gossiper.member.jobs import TaskJobs, ThreadJobs
+from gossiper.member.protocol_loop import ProtocolLoop, get_handler_loop, get_running_loop_or_none
+from gossiper.member.registrations import Registrations
+from gossiper.member.runner import ProtocolRunner
+from gossiper.member.subscriptions import Subscription
+
+
+class Stage(Enum):
+    """The last step that the application has requested. An incarnation never returns to an earlier stage."""
+
+    NEW = auto()
+    STARTING = auto()
+    STANDBY = auto()
+    ACTIVE = auto()
+    STOPPING = auto()
+    STOPPED = auto()
+
+
+class Incarnation:
+    """Starts and stops the parts of a member once."""
+
+    def __init__(
+        self,
+        runner: ProtocolRunner,
+        loop: ProtocolLoop,
+        registrations: Registrations,
+        subscribe: Callable[[], Subscription],
+    ) -> None:
+        self.stage = Stage.NEW
+        self.is_exiting = False
+        """Whether the exit of the interpreter has stopped this incarnation."""
+        self.runner = runner
+        self.calls = DirectCalls(runner, registrations, lambda: self._application_loop or get_handler_loop())
+        self.attachments = Attachments(runner, loop, self.calls, registrations.attachments)
+        self.task_jobs = TaskJobs(runner, loop, registrations, subscribe, self.calls)
+        self.thread_jobs = ThreadJobs(runner, loop, registrations, subscribe)
+        self._loop, self._registrations = loop, registrations
+        self._application_loop: asyncio.AbstractEventLoop | None = None
+        """The event loop that has started an ``AsyncGossiper``. A ``Gossiper`` has none."""
+        runner.transport.call_handler = self.calls.serve
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether this incarnation has been started, and has not been stopped."""
+        return self.stage not in (Stage.NEW, Stage.STOPPED)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the start has succeeded, and neither a stop, a failure nor the end of the event loop has followed."""
+        if self._application_loop is not None and self._application_loop.is_closed():
+            return False
+        return self.stage in (Stage.STANDBY, Stage.ACTIVE) and self.runner.running
+
+    async def start(self, *, standby: bool) -> None:
+        """Start the protocol and the attachments. A failure releases all resources."""
+        runner = self.runner
+        self.stage = Stage.STARTING
+        runner.is_on_standby = standby or bool(self._registrations.attachments)
+        if not self._loop.own_thread or not self._loop.is_protocol_thread():
+            self._application_loop = asyncio.get_running_loop()
+            if runner.watchdog is not None:
+                runner.watchdog.monitor_loop(self._application_loop, max(1.0, runner.config.acceptable_pause_seconds))
+        try:
+            await self._loop.run(runner.start)
+            await self.attachments.start()
+            await self._loop.run(self._finish_start, standby=standby)
+        except BaseException:
+            with suppress(DeliveryError):  # It is logged too, and must not hide the cause.
+                await self.stop()
+            raise
+        if self._loop.own_thread:
+            atexit.register(self._stop_at_exit, os.getpid())
+
+    async def activate(self) -> None:
+        """Leave standby."""
+        await self._loop.run(self._finish_start, standby=False)
+
+    async def _finish_start(self, *, standby: bool) -> None:
+        if self.stage not in (Stage.STARTING, Stage.STANDBY):
+            raise NotRunningError("the gossiper was stopped while it was starting")
+        self.stage = Stage.STANDBY if standby else Stage.ACTIVE
+        if self.runner.is_on_standby and not standby:
+            self.runner.set_standby(is_on_standby=False)
+
+    def _begin_stop(self) -> None:
+        if self.is_in_use:
+            self.stage = Stage.STOPPING
+
+    def _finish_stop(self) -> None:
+        if self.is_in_use:
+            self._registrations.allow_replacement()
+            self.stage = Stage.STOPPED
+        if not self.runner.running:  # Otherwise the stop was interrupted, and the exit must finish it.
+            atexit.unregister(self._stop_at_exit)
+
+    def _stop_at_exit(self, owner_pid: int) -> None:
+        if os.getpid() == owner_pid:  # A forked child must not stop its parent's gossiper.
+            self.is_exiting = True
+            self.stop_blocking()
+
+    async def stop(self) -> None:
+        """Stop everything but the threads of the jobs. The shutdown continues even if this call is cancelled."""
+        if self.stage is not Stage.NEW:
+            self._begin_stop()
+            self.task_jobs.exempt_caller()
+            await asyncio.shield(self._stop())
+
+    async def _stop(self) -> None:
+        try:
+            await self.task_jobs.end_leader_jobs()
+            await self.attachments.stop()
+            await self._loop.run(self.runner.stop)
+        finally:
+            self._finish_stop()
+            await self.task_jobs.finish_callbacks()
+
+    def stop_blocking(self) -> None:
+        """Stop everything from synchronous code. The protocol must have its own thread."""
+        if self.stage is Stage.NEW:
+            return  # Starting the protocol's thread would break a later fork.
+        self._begin_stop()
+        # The tasks of the caller's own event loop cannot run during this call. They end after the protocol has.
+        is_loop_blocked = self._application_loop is not None and self._application_loop is get_running_loop_or_none()
+        try:
+            self.thread_jobs.end_leader_jobs()
+        finally:
+            try:
+                self._loop.wait(self.runner.stop if is_loop_blocked else self.stop)
+            finally:
+                self._finish_stop()
+                self.thread_jobs.finish_callbacks()

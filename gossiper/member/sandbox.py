@@ -1,0 +1,98 @@
+"""Replaces the addresses and the directories of the members that start during a test. See ``testing.isolated``."""
+
+from __future__ import annotations
+
+import secrets
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import ClassVar, Final
+
+from gossiper.config import GossipConfig
+from gossiper.errors import DeliveryError
+from gossiper.member.runner import ProtocolRunner
+from peerkit.tls.secret import generate_secret
+
+#: The gossip interval in a test.
+INTERVAL_SECONDS: Final = 0.1
+
+
+class IsolatedCluster:
+    """The members in a sandbox that have the same cluster name."""
+
+    def __init__(self, directory: Path) -> None:
+        self.runners: list[ProtocolRunner] = []
+        self.start_lock = threading.Lock()
+        """The members start one at a time, because a port is known only once it is open."""
+        self._directory = directory
+        # A parallel test may get the port of a member that has stopped, and must then reject that member's peers.
+        self._name = f"test-{secrets.token_hex(8)}"
+        self._secret = generate_secret()
+
+    def list_endpoints(self) -> tuple[str, ...]:
+        """Return the endpoints of the members that are gossiping."""
+        engines = [runner.engine for runner in self.runners if runner.running]
+        return tuple(engine.config.endpoint for engine in engines if not engine.stopped)
+
+    def locate(self, path: Path) -> Path:
+        """Return the temporary replacement of ``path``."""
+        return self._directory / path.resolve().relative_to("/")
+
+    def configure(self, config: GossipConfig) -> GossipConfig:
+        """Return the settings with which a member joins this cluster, and nothing else."""
+        if config.tls is not None:  # A certificate is valid only for the real name and address.
+            config = replace(config, tls=None, tls_roles=(), secret=self._secret)
+        return replace(
+            config,
+            cluster_name=self._name,
+            listen="127.0.0.1:0",
+            advertise=None,
+            seeds=self.list_endpoints(),
+            allowed_networks=(),
+            data_dir=None if config.data_dir is None else self.locate(config.data_dir),
+            interval_seconds=min(config.interval_seconds, INTERVAL_SECONDS),
+        )
+
+
+class Sandbox:
+    """The clusters of one test, or of fixtures that several tests share."""
+
+    active: ClassVar[Sandbox | None] = None
+    """The sandbox in which members start now. It is global, because a test client starts them in other threads."""
+    _open: ClassVar[list[Sandbox]] = []
+
+    def __init__(self) -> None:
+        self._clusters: dict[str, IsolatedCluster] = {}
+        self._exit_stack = ExitStack()
+        self._open.append(self)
+
+    @contextmanager
+    def activate(self) -> Iterator[None]:
+        """Make this the active sandbox for the duration of the context."""
+        previous, Sandbox.active = Sandbox.active, self
+        try:
+            yield
+        finally:
+            Sandbox.active = previous
+
+    def find_cluster(self, name: str) -> IsolatedCluster:
+        """Return the cluster that replaces ``name``. A test shares it with the running members of a wider fixture."""
+        for sandbox in self._open:
+            cluster = sandbox._clusters.get(name)  # noqa: SLF001 - the same class
+            if cluster is not None and (sandbox is self or cluster.list_endpoints()):
+                return cluster
+        directory = self._exit_stack.enter_context(TemporaryDirectory(prefix="gossiper-", ignore_cleanup_errors=True))
+        return self._clusters.setdefault(name, IsolatedCluster(Path(directory)))
+
+    def call_at_close(self, stop: Callable[[], None]) -> None:
+        """Call a function that stops a member when this sandbox closes."""
+        self._exit_stack.enter_context(suppress(DeliveryError))  # The test may have aborted the other members.
+        self._exit_stack.callback(stop)
+
+    def close(self) -> None:
+        """Stop the members that have started in this sandbox, and delete their files."""
+        self._open.remove(self)
+        self._exit_stack.close()

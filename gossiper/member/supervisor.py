@@ -1,0 +1,182 @@
+"""Gives a member a new incarnation at each start. Its settings, credentials, metrics and registrations stay.
+
+These rules hold:
+
+1. Only one start is in progress at a time, and it does nothing if the member is running. Every request of a web server
+   can therefore call it.
+2. An incarnation is replaced only after it has released its port and its files. Until then, it answers queries.
+3. A start fails during a stop and at interpreter exit. Otherwise a late request would undo the shutdown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, cast
+
+from gossiper.config import GossipConfig
+from gossiper.errors import LifecycleError, NotRunningError
+from gossiper.member.direct_calls import attaching_to
+from gossiper.member.incarnation import Incarnation, Stage
+from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
+from gossiper.member.registrations import Job, Registrations
+from gossiper.member.runner import Clock, ProtocolRunner
+from gossiper.member.sandbox import Sandbox
+from gossiper.member.subscriptions import Subscriber, Subscription
+from gossiper.member.watchdog import ApplicationWatchdog
+from gossiper.metrics import GossipMetrics
+from gossiper.transport.base import Transport
+from peerkit.logs import get_logger
+
+if TYPE_CHECKING:
+    import grpc.aio
+
+    from peerkit.tls.credentials import Tls
+
+logger = get_logger(__name__)
+
+#: How often a start checks whether a concurrent one has finished. The two may run on different event loops.
+_START_POLL_SECONDS: Final = 0.01
+
+
+class Supervisor:
+    """The state of a member that outlasts a stop.
+
+    Attributes:
+        config: The settings that the application has chosen.
+        current: The incarnation of the last start. Before the first, it is one that never runs.
+        locate: A function that returns the path to use for one of the application's. Only a sandbox changes it.
+    """
+
+    def __init__(
+        self,
+        config: GossipConfig,
+        *,
+        own_thread: bool,
+        transport: Transport | None,
+        clock: Clock,
+        metrics: GossipMetrics,
+        subscribe: Callable[[], Subscription],
+        add_admin_service: Callable[[grpc.aio.Server], None],
+    ) -> None:
+        self.config, self.metrics = config, metrics
+        self.loop = ProtocolLoop(own_thread=own_thread)
+        self.registrations = Registrations()
+        self.locate: Callable[[Path], Path] = Path
+        self._transport, self._clock = transport, clock
+        self._subscribe, self._add_admin_service = subscribe, add_admin_service
+        self._start_lock = threading.Lock()
+        self.current = self._build_incarnation(config)
+        metrics.add_source(lambda: self.current.runner.collect_gauges())  # noqa: PLW0108 - the runner changes
+
+    @cached_property
+    def credentials(self) -> Tls | None:
+        """The credentials. They are loaded once, because a server may drop its privileges before the start."""
+        return self.config.credentials()
+
+    def _build_incarnation(self, config: GossipConfig) -> Incarnation:
+        tls = None
+        if self._transport is None:
+            tls = self.credentials if config.tls == self.config.tls else config.credentials()
+        services = (self._register_services, self._add_admin_service)
+        runner = ProtocolRunner(
+            config, services=services, transport=self._transport, tls=tls, clock=self._clock, metrics=self.metrics
+        )
+        if self.loop.own_thread:
+            runner.watchdog = ApplicationWatchdog(min(1.0, max(0.1, config.acceptable_pause_seconds / 3)))
+        for observer in self.registrations.observers:
+            runner.subscribe(observer)
+        return Incarnation(runner, self.loop, self.registrations, self._subscribe)
+
+    def _register_services(self, server: grpc.aio.Server) -> None:
+        if self.loop.own_thread and self.registrations.services:  # Otherwise a Gossiper needs no thread for them.
+            from gossiper.transport.services import ApplicationServer  # noqa: PLC0415 - in-memory users need no gRPC
+
+            server = cast("grpc.aio.Server", ApplicationServer(server, self.current.calls.get_handler_loop()))
+        for register in self.registrations.services:
+            register(server)
+
+    # -- registrations -----------------------------------------------------------------------------------------------
+
+    def check_not_started(self, action: str, advice: str) -> None:
+        """Raise ``LifecycleError`` between a start and its stop."""
+        if self.current.is_in_use:
+            raise LifecycleError(f"cannot {action} a gossiper that has been started; {advice}")
+
+    def add_job(self, job: Job) -> None:
+        """Register a job or a callback, and start it if the member is running."""
+        incarnation, callbacks = self.current, self.registrations.callbacks
+        jobs = incarnation.task_jobs if job.is_async else incarnation.thread_jobs
+        if incarnation.is_in_use:
+            check_not_forked()
+        if job.role is not None:
+            self.registrations.add_leader_job(job.role, job)
+        elif incarnation.is_in_use:
+            # A callback has no name by which it could be replaced, so each restart would add another copy.
+            jobs.own_callbacks.append(job)
+        elif all(known.function != job.function for known in callbacks):
+            callbacks.append(job)
+        if incarnation.is_running:
+            jobs.start_pending()
+
+    def add_observer(self, observer: Subscriber) -> None:
+        """Deliver the events of this and all later starts to ``observer``, until it is garbage collected."""
+        runner = self.current.runner
+        self.registrations.observers.add(observer)
+        runner.access.run_between_changes(lambda: runner.subscribe(observer))
+
+    # -- starting ----------------------------------------------------------------------------------------------------
+
+    def is_started(self, *, standby: bool) -> bool:
+        """Return True if a start has nothing to do."""
+        check_not_forked()
+        incarnation = self.current
+        if attaching_to.get() is incarnation.calls:
+            return True  # An attachment would wait for itself.
+        return incarnation.is_running and (standby or incarnation.stage is Stage.ACTIVE)
+
+    async def start(self, *, standby: bool) -> None:
+        """Start the member, except for the threads of its jobs."""
+        sandbox = Sandbox.active
+        lock = self._start_lock
+        if sandbox is not None and self._transport is None:
+            lock = sandbox.find_cluster(self.config.cluster_name).start_lock
+        while not lock.acquire(blocking=False):  # noqa: ASYNC110 - waits for another thread
+            await asyncio.sleep(_START_POLL_SECONDS)
+        try:
+            if self.current.is_exiting or self.current.stage is Stage.STOPPING:
+                raise NotRunningError("the gossiper is stopping; it can start again once stop() has returned")
+            if not self.current.is_running:
+                await self._finish_current()
+                await self._replace_current(sandbox).start(standby=standby)
+            elif self.current.stage is Stage.STANDBY and not standby:
+                await self.current.activate()
+            self.current.task_jobs.start_pending()
+        finally:
+            lock.release()
+
+    async def _finish_current(self) -> None:
+        """Release the resources of an incarnation that has failed, was aborted or has lost its event loop."""
+        if self.current.is_in_use or self.current.runner.holds_resources:
+            try:
+                await self.current.stop()
+            except Exception:
+                logger.exception("starting again after a failure")
+
+    def _replace_current(self, sandbox: Sandbox | None) -> Incarnation:
+        if sandbox is None:
+            self.current, self.locate = self._build_incarnation(self.config), Path
+            return self.current
+        cluster = sandbox.find_cluster(self.config.cluster_name)
+        self.locate = cluster.locate
+        if self._transport is not None:  # A test cluster isolates and stops its own members.
+            self.current = self._build_incarnation(self.config)
+            return self.current
+        self.current = self._build_incarnation(cluster.configure(self.config))
+        cluster.runners.append(self.current.runner)
+        if self.loop.own_thread:
+            sandbox.call_at_close(self.current.stop_blocking)
+        return self.current
