@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
+import grpc.aio
 import pytest
 
 from gossiper import (
@@ -155,7 +156,7 @@ def test_blocking_members_call_each_other_in_a_test_cluster() -> None:
         assert first.call_owner(key, "who") == "first"
 
 
-@pytest.mark.parametrize("error_type", [CallTimeoutError, RemoteError, UnknownHandlerError])
+@pytest.mark.parametrize("error_type", [CallTimeoutError, RemoteError])
 def test_call_that_the_owner_has_received_goes_to_no_other_member(error_type: type[CallError]) -> None:
     async def scenario() -> None:
         async with MemoryCluster() as cluster:
@@ -169,14 +170,66 @@ def test_call_that_the_owner_has_received_goes_to_no_other_member(error_type: ty
                 raise ConnectionRefusedError
 
             caller.handler("work")(lambda: runs.append("caller"))
-            if error_type is not UnknownHandlerError:
-                owner.handler("work")(fail)
+            owner.handler("work")(fail)
             with pytest.raises(error_type):
                 await caller.call_owner(find_key(caller, owner.endpoint), "work")
             await asyncio.sleep(200)
-            assert runs == ([] if error_type is UnknownHandlerError else ["owner"])
+            assert runs == ["owner"]
 
     run(scenario())
+
+
+def test_only_members_with_the_handler_own_its_keys() -> None:
+    async def scenario() -> None:
+        async with MemoryCluster() as cluster:
+            workers = [await cluster.start_node() for _ in range(2)]
+            for worker in workers:
+                worker.handler("who")(lambda worker=worker: worker.endpoint)
+            await cluster.converged()
+            keys = list(map(str, range(40)))
+            expected = [workers[0].owners(key, 1)[0].endpoint for key in keys]
+            tools = [await cluster.start_node() for _ in range(3)]
+            await cluster.converged()
+            for caller in cluster.nodes:
+                assert [await caller.call_owner(key, "who") for key in keys] == expected
+            with pytest.raises(UnknownHandlerError):
+                await workers[0].call_owner("key", "misspelled")
+            for worker in workers:
+                await cluster.kill(worker)
+            for key in keys:
+                with pytest.raises(UnreachableError):
+                    await tools[0].call_owner(key, "who")
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("kind", ["plain", "async", "service"])
+async def test_failure_is_logged_with_its_traceback(
+    kind: str, caplog: pytest.LogCaptureFixture, eventually: Callable[..., None]
+) -> None:
+    def divide(*_: object) -> float:
+        return 1 / 0
+
+    async def divide_later(*_: object) -> float:
+        return divide()
+
+    member = AsyncGossiper(replace(GossipConfig.local(), plaintext=True))
+    member.handler("plain")(divide)
+    member.handler("async")(divide_later)
+    service = grpc.method_handlers_generic_handler(
+        "shop", {"Divide": grpc.unary_unary_rpc_method_handler(divide_later)}
+    )
+    member.add_service(lambda server: server.add_generic_rpc_handlers([service]))
+    async with member, grpc.aio.insecure_channel(member.endpoint) as channel:
+        if kind == "service":
+            with pytest.raises(grpc.aio.AioRpcError, match=r"ZeroDivisionError.* log "):
+                await channel.unary_unary("/shop/Divide")(b"", timeout=30)
+        else:
+            with pytest.raises(RemoteError, match=rf"{member.endpoint}.*ZeroDivisionError.* log "):
+                await member.call(member.endpoint, kind, timeout_seconds=30)
+    eventually(lambda: "return 1 / 0" in caplog.text)
+    (record,) = (record for record in caplog.records if record.levelname == "ERROR")
+    assert not record.name.startswith("grpc"), "that logger is silent by default"
 
 
 def test_call_all_reports_a_crashed_member_until_it_is_down() -> None:

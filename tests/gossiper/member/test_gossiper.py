@@ -151,24 +151,21 @@ async def test_other_cluster_is_rejected_and_logged_once(start: NodeFactory, cap
     assert 1 <= len(lines) <= 3, f"expected at most one log line per node, got {lines}"
 
 
-async def test_a_stopped_gossiper_stays_stopped(start: NodeFactory) -> None:
+async def test_a_stopped_gossiper_rejects_commands(start: NodeFactory) -> None:
     node = await start()
     with pytest.raises(PublishError, match="reserved"):
         await node.publish({"STATUS": "NORMAL"})
     await asyncio.gather(node.stop(), node.stop())
-    with pytest.raises(LocalStateError, match="already"):
-        await node.start()
     assert [event async for event in node.events()] == []
     for stopped in (node, AsyncGossiper(GossipConfig.local())):
         with pytest.raises(NotRunningError):
             await stopped.publish({"a": "1"})
 
 
-async def test_rejected_start_on_another_loop_leaves_the_handlers_working(start: NodeFactory) -> None:
+async def test_repeated_start_on_another_loop_leaves_the_handlers_working(start: NodeFactory) -> None:
     node = await start()
     node.handler("sleep")(asyncio.sleep)
-    with pytest.raises(LocalStateError, match="already"):
-        await asyncio.to_thread(asyncio.run, node.start())
+    await asyncio.to_thread(asyncio.run, node.start())
     assert await node.call(node.endpoint, "sleep", 0, "result", timeout_seconds=DEADLINE_SECONDS) == "result"
 
 

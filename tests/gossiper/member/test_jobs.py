@@ -22,7 +22,6 @@ from gossiper import (
     Gossiper,
     LeaderChanged,
     LifecycleError,
-    NotRunningError,
     Run,
     Tenure,
     UserEvent,
@@ -140,8 +139,6 @@ async def test_callbacks_receive_events_in_order_and_may_stop_the_member(cluster
         await member.broadcast(name)
     await asyncio.sleep(1)
     assert names == ["first", "stop", "stopped"]
-    with pytest.raises(NotRunningError):
-        member.on_event(handle)
 
 
 async def raise_later(error: type[BaseException]) -> None:

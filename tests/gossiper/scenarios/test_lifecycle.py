@@ -96,16 +96,6 @@ async def test_failed_start_releases_all_resources(cluster: Members, tmp_path: P
         assert files.load().generation is None, "a node that never gossiped should not use up a generation"
 
 
-@cluster_of(0)
-async def test_member_can_only_be_started_once(cluster: Members, tmp_path: Path) -> None:
-    member = create_member(cluster, tmp_path)
-    await member.abort()
-    results = await asyncio.gather(member.start(), member.start(), return_exceptions=True)
-    assert [type(result) for result in results if result is not None] == [LocalStateError]
-    assert member.info().gossip_active, "the second call should not affect the first"
-    await member.stop()
-
-
 # -- stop and crash ---------------------------------------------------------------------------------------------------
 
 
@@ -183,7 +173,7 @@ async def test_internal_error_is_reported_as_stop_reason(cluster: Members, monke
         raise ZeroDivisionError
 
     _, member = create_silent_member()
-    monkeypatch.setattr(member._runner.seeds, "run", fail)
+    monkeypatch.setattr("gossiper.seeds.Seeds.run", fail)
     await member.start()
     failure = await member.wait_stopped()
     assert failure is not None

@@ -1,0 +1,91 @@
+"""The isolation of an application's tests, by ``isolated()`` and by the pytest plugin."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from example_programs import Programs
+
+from antientropy import AsyncSharedMap, SharedMap
+from gossiper import AsyncGossiper, GossipConfig, Gossiper
+from gossiper.testing import BlockingCluster, isolated
+
+
+def test_member_touches_neither_the_real_cluster_nor_its_files(tmp_path: Path) -> None:
+    server = Gossiper(GossipConfig.local())
+    real_flags = SharedMap(server, "flags", path=tmp_path)
+    with server:
+        real_flags["real"] = True
+        g = Gossiper("test", listen=server.endpoint, seeds=[server.endpoint], data_dir=tmp_path / "node")
+        flags = SharedMap(g, "flags", path=tmp_path)
+        files = {path: path.read_bytes() for path in tmp_path.iterdir()}
+        for _ in range(2):
+            with isolated():
+                with g:
+                    assert flags == {}
+                    flags["test"] = True
+                g.start()
+                assert flags == {"test": True}
+            assert not g.info().gossip_active
+        with isolated(), BlockingCluster() as cluster:
+            cluster.start_node(setup=lambda node: SharedMap(node, "other", path=tmp_path))
+        assert len(server.members()) == 1
+        assert {path: path.read_bytes() for path in tmp_path.iterdir()} == files
+
+
+async def test_members_that_start_together_meet_by_name_and_are_stopped() -> None:
+    members = [AsyncGossiper(name) for name in ("shop", "shop", "shop", "other")]
+    for member in members:
+        AsyncSharedMap(member, "flags")
+    with isolated():
+        await asyncio.gather(*(member.start() for member in members))
+        async with asyncio.timeout(60):
+            while [len(member.members(alive=True)) for member in members] != [3, 3, 3, 1]:
+                await asyncio.sleep(0.01)
+    assert not any(member.info().gossip_active for member in members)
+    await asyncio.gather(*(member.stop() for member in members))
+
+
+APPLICATION = """
+from antientropy import SharedMap
+from gossiper import Gossiper
+
+g = Gossiper("shop")
+flags = SharedMap(g, "flags", path="data")
+
+eager = Gossiper("eager")
+SharedMap(eager, "eager", path="data")
+eager.start()
+"""
+MODULE = """
+import pytest
+from application import Gossiper, flags, g
+
+@pytest.fixture(scope="module")
+def seeded():
+    g.start()
+    assert flags == {}
+    flags["seeded"] = True
+
+@pytest.mark.parametrize("number", range(2))
+def test_shared(seeded, number):
+    assert flags["seeded"]
+    worker = Gossiper("shop")
+    worker.start()
+    assert worker.member(g.endpoint)
+"""
+
+
+@pytest.mark.slow
+def test_plugin_isolates_imports_and_fixtures_of_a_wider_scope(tmp_path: Path) -> None:
+    for name, source in {"application": APPLICATION, "test_one": MODULE, "test_two": MODULE}.items():
+        (tmp_path / f"{name}.py").write_text(source)
+    with ExitStack() as exit_stack:
+        programs = Programs(tmp_path, exit_stack)
+        programs.working_directory = tmp_path
+        program = programs.start("log", "-m", "pytest", "-q", "-p", "gossiper.testing.plugin")
+        assert program.process.wait(100) == 0
+    assert not (tmp_path / "data").exists()
