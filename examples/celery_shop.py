@@ -13,13 +13,14 @@ from celery import Celery, signals
 from gossiper import Gossiper, UserEvent
 
 app = Celery(broker="redis://127.0.0.1", backend="redis://127.0.0.1")
-app.conf.worker_proc_alive_timeout = 60  # Joining takes up to 30 seconds if a seed host does not reply.
+app.conf.worker_proc_alive_timeout = 20  # The start of a member can take 10 seconds.
 cache: dict[str, dict[str, object]] = {}
 
 g = Gossiper("shop")
 g.run_periodically("report", lambda run: database.write_report(g, run), interval_seconds=database.REPORT_SECONDS)
 g.on_event(lambda event: isinstance(event, UserEvent) and cache.pop(event.text, None))
 signals.worker_process_init.connect(lambda **_: g.start(), weak=False)
+signals.task_prerun.connect(lambda **_: g.start(), weak=False)
 # A pool process ends with os._exit, which skips the automatic stop at interpreter exit.
 signals.worker_process_shutdown.connect(lambda **_: g.stop(), weak=False)
 

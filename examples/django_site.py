@@ -15,12 +15,18 @@ from django.core.cache import cache  # By default, each process has its own cach
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
+from django.utils.deprecation import MiddlewareMixin
 
 from gossiper import Gossiper, UserEvent
 
 g = Gossiper("shop")
 g.run_periodically("report", lambda run: database.write_report(g, run), interval_seconds=database.REPORT_SECONDS)
 g.on_event(lambda event: isinstance(event, UserEvent) and cache.delete(event.text))
+
+
+class StartMember(MiddlewareMixin):  # type: ignore[misc]
+    def process_request(self, _: HttpRequest) -> None:
+        g.start()
 
 
 def price(request: HttpRequest, name: str) -> JsonResponse:
@@ -32,5 +38,7 @@ def price(request: HttpRequest, name: str) -> JsonResponse:
 
 
 urlpatterns = [path("prices/<name>", price)]
-settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["127.0.0.1", "localhost"])
+settings.configure(
+    ROOT_URLCONF=__name__, MIDDLEWARE=[f"{__name__}.StartMember"], ALLOWED_HOSTS=["127.0.0.1", "localhost"]
+)
 application = get_wsgi_application()

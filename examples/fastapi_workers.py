@@ -17,7 +17,7 @@ from fastapi import FastAPI, HTTPException
 
 from gossiper import AsyncGossiper, CallError
 
-gossiper = AsyncGossiper("shop", metadata={"role": "counter"})
+gossiper = AsyncGossiper("shop")
 counts: Counter[str] = Counter()
 
 
@@ -44,6 +44,6 @@ async def members() -> dict[str, bool]:
 @app.post("/counters/{key}")
 async def count(key: str) -> Any:
     try:
-        return await gossiper.call_owner(key, "count", key, where={"role": "counter"})
+        return await gossiper.call_owner(key, "count", key)
     except CallError as error:
         raise HTTPException(503, str(error)) from None

@@ -1,6 +1,6 @@
 """Shares durable feature flags between Flask workers, without a database.
 
-Run these commands in two terminals. Start gunicorn in this directory, so that it finds gunicorn.conf.py.
+Run these commands in this directory, in two terminals:
 
     pip install flask gunicorn
     gunicorn --workers 4 feature_flags:app
@@ -14,9 +14,10 @@ from flask import Flask, request
 from antientropy import SharedMap
 from gossiper import Gossiper
 
-g = Gossiper("shop")  # gunicorn.conf.py starts it in each worker.
+g = Gossiper("shop")
 flags = SharedMap(g, "flags", path="data")
 app = Flask(__name__)
+app.before_request(g.start)
 
 
 @app.route("/flags", methods=["GET", "PATCH"])

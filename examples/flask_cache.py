@@ -1,6 +1,6 @@
 """Keeps a cache in each Flask worker, and broadcasts an invalidation when one worker changes an entry.
 
-Run these commands in two terminals. Start gunicorn in this directory, so that it finds gunicorn.conf.py.
+Run these commands in this directory, in two terminals:
 
     pip install flask gunicorn
     gunicorn --workers 4 --threads 8 flask_cache:app
@@ -17,8 +17,9 @@ from flask import Flask, abort, request
 
 from gossiper import Gossiper, UserEvent
 
-g = Gossiper("shop")  # gunicorn.conf.py starts it in each worker.
+g = Gossiper("shop")
 app = Flask(__name__)
+app.before_request(g.start)
 cache: dict[str, tuple[str, float]] = {}
 g.on_event(lambda event: isinstance(event, UserEvent) and cache.pop(event.text, None))
 

@@ -5,6 +5,6 @@ from typing import Any
 
 
 def post_worker_init(worker: Any) -> None:
-    """Start the module's member `g`. This runs after the last fork, with or without --preload."""
+    """Start the module's member `g` after the fork, so that its jobs need not wait for the first request."""
     module = importlib.import_module(worker.app.app_uri.partition(":")[0])
     module.g.start()

@@ -19,14 +19,14 @@ from antientropy import Channels
 from gossiper import AsyncGossiper
 
 gossiper = AsyncGossiper("llm")
-channels = Channels(gossiper.credentials)
 
 
 @asynccontextmanager
-async def lifespan(_: FastAPI) -> AsyncIterator[None]:
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     async with gossiper:
+        app.state.channels = Channels(gossiper.credentials)
         yield
-        await channels.close()
+        await app.state.channels.close()
 
 
 app = FastAPI(lifespan=lifespan)
@@ -41,7 +41,7 @@ async def generate(model: str, conversation: str, prompt: str = Body()) -> Any:
 
     for server in gossiper.owners(conversation, 2, where={"model": model}, serving=True):
         try:
-            text = await channels.call(server.member.endpoint, send, timeout_seconds=90)
+            text = await app.state.channels.call(server.member.endpoint, send, timeout_seconds=90)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNAVAILABLE:
                 continue  # The server has just exited. A prompt changes nothing, so it is safe to try the next one.

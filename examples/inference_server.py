@@ -39,13 +39,11 @@ async def main() -> None:
         "llm.Model", {"Generate": grpc.unary_unary_rpc_method_handler(generate)}
     )
     gossiper.add_service(lambda server: server.add_generic_rpc_handlers([service]))
-    async with gossiper:
-        loop, stop_requested = asyncio.get_running_loop(), asyncio.Event()
-        loop.add_signal_handler(signal.SIGUSR1, lambda: gossiper.set_health(serving=False, reason="draining"))
-        for signal_number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(signal_number, stop_requested.set)
-        print("serving at", gossiper.endpoint, flush=True)
-        await stop_requested.wait()
+    await gossiper.start()
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGUSR1, lambda: gossiper.set_health(serving=False, reason="draining"))
+    print("serving at", gossiper.endpoint, flush=True)
+    await gossiper.run_until_signal()
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Allows each user one request per minute, whichever Flask worker receives it. The owner of the user's name decides.
 
-Run these commands in two terminals. Start gunicorn in this directory, so that it finds gunicorn.conf.py.
+Run these commands in this directory, in two terminals:
 
     pip install flask gunicorn
     gunicorn --workers 4 rate_limiter:app
@@ -14,8 +14,9 @@ from flask import Flask
 
 from gossiper import Gossiper
 
-g = Gossiper("shop")  # gunicorn.conf.py starts it in each worker.
+g = Gossiper("shop")
 app = Flask(__name__)
+app.before_request(g.start)
 allowed_at: dict[str, float] = {}
 
 

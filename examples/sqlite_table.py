@@ -1,10 +1,9 @@
 """Repairs the table `kv (key PRIMARY KEY, version, value)` of an existing database: python sqlite_table.py FILE"""
 
-import signal
 import sqlite3
 import sys
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 
 from antientropy import Replicator
 from gossiper import Gossiper
@@ -28,9 +27,8 @@ def merge(rows: list[Row]) -> None:
         db.executemany(UPSERT, rows)
 
 
-signal.signal(signal.SIGTERM, signal.default_int_handler)  # A replica that is killed makes later repairs partial.
 g = Gossiper("tables")
 Replicator(g, "kv", scan, merge)
-with suppress(KeyboardInterrupt), g:
-    print("serving", path, "at", g.endpoint, flush=True)
-    g.wait_stopped()
+g.start()
+print("serving", path, "at", g.endpoint, flush=True)
+g.run_until_signal()

@@ -4,10 +4,10 @@ Run `python worker_fleet.py jobs.db` in several terminals, and stop any of them 
 """
 
 import json
-import signal
 import sqlite3
 import sys
 import time
+from threading import Thread
 
 from gossiper import Gossiper, Run
 
@@ -33,18 +33,23 @@ def run_next_job(db: sqlite3.Connection, gossiper: Gossiper) -> None:
         db.execute("UPDATE jobs SET done = TRUE WHERE name = ?", [name])
 
 
+def work(db: sqlite3.Connection, gossiper: Gossiper) -> None:
+    try:
+        while gossiper.info().gossip_active:
+            run_next_job(db, gossiper)
+            time.sleep(0.2)
+    finally:
+        gossiper.stop()  # A worker that has failed must not keep its job.
+
+
 def main(path: str) -> None:
     db, scheduler_db = (sqlite3.connect(path, isolation_level=None, check_same_thread=False) for _ in range(2))
     db.execute("CREATE TABLE IF NOT EXISTS jobs (name TEXT PRIMARY KEY, worker TEXT, done BOOLEAN DEFAULT FALSE)")
-    with Gossiper("jobs") as gossiper:
-        gossiper.run_periodically(
-            "scheduler", lambda run: schedule_jobs(scheduler_db, gossiper, run), interval_seconds=1
-        )
-        while True:
-            run_next_job(db, gossiper)
-            time.sleep(0.2)
+    gossiper = Gossiper("jobs")
+    gossiper.run_periodically("scheduler", lambda run: schedule_jobs(scheduler_db, gossiper, run), interval_seconds=1)
+    gossiper.start()
+    Thread(target=work, args=(db, gossiper)).start()
+    gossiper.run_until_signal()
 
 
-for signal_number in (signal.SIGINT, signal.SIGTERM):
-    signal.signal(signal_number, lambda *_: sys.exit())  # Leaving the `with` block announces the shutdown to the peers.
 main(sys.argv[1])

@@ -217,7 +217,7 @@ def test_django_guide_survives_a_crash(project: Project, shop: Shop, tmp_path: P
     _, output = find_code_blocks(PAGE, "text")
     for arguments in (["-m", "django", *find_command("startproject")[1:]], find_command("migrate")[1:]):
         subprocess.run([sys.executable, *arguments], cwd=tmp_path, check=True)
-    project.save("mysite/jobs.py", find_example(PAGE, "clearsessions"))
+    project.save("mysite/cluster.py", find_example(PAGE, "clearsessions"))
     project.save("gunicorn.conf.py", find_example(PAGE, "post_worker_init"))
     options = ("--workers", "2", "--preload", "--bind", f"127.0.0.1:{shop.programs.port()}")
     server = project.start("gunicorn", *find_command("mysite.wsgi"), *options)
@@ -237,7 +237,7 @@ def test_celery_job_survives_a_crash_a_reload_and_a_restart(redis_url: str, dril
 
 def test_gunicorn_job_survives_a_crash_a_reload_and_a_restart(drill: JobDrill, tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "django", *find_command("startproject")[1:]], cwd=tmp_path, check=True)
-    (tmp_path / "mysite/jobs.py").write_text(replace_job(find_example(PAGE, "clearsessions")))
+    (tmp_path / "mysite/cluster.py").write_text(replace_job(find_example(PAGE, "clearsessions")))
     (config := tmp_path / "gunicorn.conf.py").write_text(find_example(PAGE, "post_worker_init"))
     options = ("--workers", "2", "--config", str(config), "--bind", f"127.0.0.1:{drill.programs.port()}")
     drill.run("-m", *find_command("mysite.wsgi"), *options)

@@ -47,7 +47,9 @@ def programs(tmp_path: Path) -> Iterator[Programs]:
     for name, source in find_files(PAGE).items():
         (tmp_path / name).write_text(source)
     with ExitStack() as exit_stack:
-        yield Programs(tmp_path, exit_stack)
+        programs = Programs(tmp_path, exit_stack)
+        programs.working_directory = tmp_path
+        yield programs
 
 
 def find_command(program: str, replacements: dict[str, str]) -> list[str]:

@@ -32,9 +32,8 @@ def test_second_member_sees_the_first_come_and_go(tmp_path: Path, eventually: Ev
     with ExitStack() as exit_stack:
         programs = Programs(tmp_path, exit_stack)
         first = programs.start("first", "-u", str(path))
-        eventually(lambda: "I am" in first.log, "the first member has started")
         second = programs.start("second", "-u", str(path))
-        eventually(lambda: "is up" in second.log, "the second member knows the first")
+        eventually(lambda: "is up" in first.log and "is up" in second.log, "the members know each other")
         first.process.send_signal(signal.SIGINT)
         assert first.process.wait(60) == 0, "Ctrl-C must stop the program without a traceback"
         wait_for_output(dict(find_sessions(README_PATH))["python member.py"], lambda: second.log)
@@ -47,11 +46,8 @@ def test_job_continues_on_the_second_member(open_page: OpenPage, eventually: Eve
     first = readme.start(command)
     eventually(lambda: "report" in first.output, "the first member runs the job")
     second = readme.start(command)
-    eventually(lambda: "Enter" in second.output, "the second member has started")
-    first.enter("")
+    first.stop()
     wait_for_output(documented, lambda: second.output)
-    second.enter("")
-    second.wait()
 
 
 def test_flag_survives_a_restart(open_page: OpenPage) -> None:

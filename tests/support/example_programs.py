@@ -20,14 +20,14 @@ _LISTENING = "0A"
 
 
 class Program:
-    """A Python command that runs in the examples directory, in its own process group."""
+    """A Python command that runs in ``directory``, in its own process group."""
 
-    def __init__(self, log: Path, *command: str, **environment: str) -> None:
+    def __init__(self, log: Path, directory: Path, *command: str, **environment: str) -> None:
         self._log = log
         with log.open("wb") as output:
             self.process = subprocess.Popen(
                 [sys.executable, *command],
-                cwd=EXAMPLES,
+                cwd=directory,
                 env={**os.environ, "PYTHONPATH": f"{EXAMPLES.parent}:{log.parent}", **environment},
                 stdout=output,
                 stderr=output,
@@ -60,6 +60,7 @@ class Programs:
 
     def __init__(self, directory: Path, exit_stack: ExitStack) -> None:
         self._directory = directory
+        self.working_directory = EXAMPLES
         self._exit_stack = exit_stack
         port = self._reserve_port()
         self._seed_ports = range(port, port + 20)
@@ -84,7 +85,7 @@ class Programs:
         return port
 
     def start(self, name: str, *command: str, **environment: str) -> Program:
-        program = Program(self._directory / name, *command, **self.environment, **environment)
+        program = Program(self._directory / name, self.working_directory, *command, **self.environment, **environment)
         self._exit_stack.callback(program.kill)
         return program
 
