@@ -223,7 +223,7 @@ async def test_failure_is_logged_with_its_traceback(
     async with member, grpc.aio.insecure_channel(member.endpoint) as channel:
         if kind == "service":
             with pytest.raises(grpc.aio.AioRpcError, match=r"ZeroDivisionError.* log "):
-                await channel.unary_unary("/shop/Divide")(b"", timeout=30)
+                await channel.unary_unary("/shop/Divide", bytes, bytes)(b"", timeout=30)
         else:
             with pytest.raises(RemoteError, match=rf"{member.endpoint}.*ZeroDivisionError.* log "):
                 await member.call(member.endpoint, kind, timeout_seconds=30)

@@ -180,7 +180,7 @@ async def test_member_on_standby_uses_maps_but_takes_no_work(cluster: Members) -
         member.run_while_leader("job", lead)
 
     worker = await cluster.start_node(setup=set_up)
-    await cluster.wait_until(lambda: leaders)
+    await cluster.wait_until(lambda: leaders == [worker])
     shell = await cluster.start_node(setup=set_up)
     await shell.stop()
     for member in (shell, worker):  # A command can also be called inside a worker.
