@@ -1,4 +1,4 @@
-"""Provides atomic file replacement, durable writes and exclusive file locks."""
+"""Provides private files, atomic file replacement, durable writes and exclusive file locks."""
 
 from __future__ import annotations
 
@@ -11,8 +11,21 @@ from pathlib import Path
 from typing import Final
 
 
+def create_directory(directory: Path) -> None:
+    """Create ``directory`` and its missing parents for this user only. Existing ones keep their permissions."""
+    # With parents=True, the parents would follow the umask, and another user might replace what is in them.
+    if not directory.parent.exists():
+        create_directory(directory.parent)
+    directory.mkdir(mode=0o700, exist_ok=True)
+
+
+def open_private(path: str | Path, flags: int) -> int:
+    """Return a descriptor of ``path``, and make a new file private. This can be the ``opener`` of ``open``."""
+    return os.open(path, flags, 0o600)
+
+
 def replace_file(path: Path, *parts: bytes) -> None:
-    """Atomically replace a file with the concatenation of ``parts``.
+    """Atomically replace a file with a private one that holds the concatenation of ``parts``.
 
     The data is written to a temporary file, synced and renamed, so a crash leaves either the old or the new content.
 
@@ -21,7 +34,8 @@ def replace_file(path: Path, *parts: bytes) -> None:
     """
     temp_path = path.with_name(f"{path.name}.tmp")
     try:
-        with temp_path.open("wb") as file:
+        temp_path.unlink(missing_ok=True)  # An existing one may be readable by others, or be a link that they made.
+        with open(temp_path, "xb", opener=open_private) as file:
             file.writelines(parts)
             file.flush()
             sync_file(file.fileno())
@@ -71,7 +85,7 @@ class FileLock:
     def __init__(self, path: Path) -> None:
         self._descriptor: int | None = None
         with _fork_mutex:
-            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
+            descriptor = open_private(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BaseException:

@@ -11,64 +11,85 @@ import os
 import pwd
 import stat
 import tempfile
-from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+from peerkit.files import create_directory
 
 #: The errors which show that a location is not meant to be written. Others, such as a full disk, may be temporary, and
 #: falling back would then separate this process from those that started earlier or later.
 _READ_ONLY_ERRNOS: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR})
 
 
-def open_user_directory() -> Path:
-    """Return the private directory of the current user, after creating it if necessary.
+class StateHomeError(OSError):
+    """``XDG_STATE_HOME`` names a directory that cannot be used."""
 
-    It is ``gossiper`` in ``XDG_STATE_HOME`` or in ``~/.local/state``. For an account that cannot write there, it is
-    ``gossiper-UID`` in the temporary directory.
+
+def open_user_directory() -> Path:
+    """Return the directory of the current user, after creating it if necessary.
+
+    It is ``gossiper`` in ``XDG_STATE_HOME`` if that is set, and otherwise in ``~/.local/state``. For an account without
+    a writable home, it is ``gossiper-UID`` in the temporary directory. It may be open to others, because Kubernetes
+    gives a group access to everything on a volume.
 
     Raises:
-        OSError: If no directory can be created.
-        PermissionError: If the directory exists, but is not private to the user.
+        StateHomeError: If ``XDG_STATE_HOME`` is set, but is not the absolute path of a writable directory.
+        OSError: If no directory can be created, or the one in the temporary directory is not private.
     """
-    for directory in _list_state_directories():
-        try:
-            if not _is_in_own_tree(directory):
-                continue
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        except OSError as error:
-            if error.errno in _READ_ONLY_ERRNOS:
-                continue
-            raise
-        break
-    else:
-        directory = Path(tempfile.gettempdir()) / f"gossiper-{os.geteuid()}"
-        directory.mkdir(mode=0o700, exist_ok=True)
-    check_private(directory, forbidden_mode=0o077)
+    if state_home := os.environ.get("XDG_STATE_HOME"):
+        return _open_in_state_home(Path(state_home))
+    if directory := _open_in_home():
+        return directory
+    directory = Path(tempfile.gettempdir()) / f"gossiper-{os.geteuid()}"
+    create_directory(directory)
+    check_private(directory, directory.lstat())  # Any user could have created it first.
     return directory
 
 
-def check_private(path: Path, *, forbidden_mode: int) -> None:
-    """Check that ``path`` belongs to the current user, is not a link, and has none of the bits of ``forbidden_mode``.
+def check_private(path: Path, status: os.stat_result) -> None:
+    """Check by its ``status`` that ``path`` belongs to the current user, is not a link, and is closed to others.
 
     Raises:
-        PermissionError: If it does not.
+        PermissionError: If it is not private.
     """
-    status = path.lstat()
     if stat.S_ISLNK(status.st_mode):
         raise PermissionError(f"{path} is a symbolic link")
     if status.st_uid != os.geteuid():
         raise PermissionError(f"{path} belongs to another user (uid {status.st_uid})")
-    if status.st_mode & forbidden_mode:
+    if status.st_mode & 0o077:
         raise PermissionError(f"{path} is accessible to other users (mode {stat.S_IMODE(status.st_mode):o})")
 
 
-def _list_state_directories() -> Iterator[Path]:
-    state_home = Path(os.environ.get("XDG_STATE_HOME", ""))
-    if state_home.is_absolute():
-        yield state_home / "gossiper"
-    with suppress(KeyError):  # A container may run as a user who has no account.
-        yield Path("/", pwd.getpwuid(os.geteuid()).pw_dir, ".local", "state", "gossiper")
+def _open_in_state_home(state_home: Path) -> Path:
+    """Return the directory in ``state_home``. There is no fallback, whose files would be lost with their container."""
+    if not state_home.is_absolute():
+        raise StateHomeError(f"XDG_STATE_HOME must be an absolute path, got {str(state_home)!r}")
+    directory = state_home / "gossiper"
+    advice = f"set XDG_STATE_HOME to a directory in which user {os.geteuid()} can write"
+    try:
+        create_directory(directory)
+    except OSError as error:
+        raise StateHomeError(f"cannot create {directory}: {error.strerror}; {advice}") from None
+    if not os.access(directory, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
+        raise StateHomeError(f"cannot write to {directory}; {advice}")
+    return directory
+
+
+def _open_in_home() -> Path | None:
+    """Return the directory in the user's home, or None if the user has no writable home."""
+    try:
+        directory = Path("/", pwd.getpwuid(os.geteuid()).pw_dir, ".local", "state", "gossiper")
+    except KeyError:  # A container may run as a user who has no account.
+        return None
+    try:
+        if not _is_in_own_tree(directory):
+            return None
+        create_directory(directory)
+    except OSError as error:
+        if error.errno in _READ_ONLY_ERRNOS:
+            return None
+        raise
+    return directory
 
 
 def _is_in_own_tree(directory: Path) -> bool:

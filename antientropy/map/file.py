@@ -15,6 +15,7 @@ from typing import Final
 
 from antientropy.core.rows import Row
 from antientropy.errors import MapError
+from peerkit.files import create_directory
 
 #: How long to wait for another process that is using the file. It holds the lock for one transaction.
 _LOCK_TIMEOUT_SECONDS: Final = 10.0
@@ -52,7 +53,7 @@ class MapFile:
     def check_directory(self) -> None:
         """Create the directory, and check that the file could be created in it."""
         with self._translate_errors("create"):
-            self._path.parent.mkdir(parents=True, exist_ok=True)
+            create_directory(self._path.parent)
             TemporaryDirectory(dir=self._path.parent).cleanup()
 
     def _create(self) -> None:

@@ -35,6 +35,7 @@ from antientropy.repair.models import RangeSummary, RepairInfo, RepairState, Rep
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.transport import CallError, PeerTransport
 from antientropy.v1 import repair_pb2 as pb
+from peerkit.files import create_directory, open_private
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
@@ -79,7 +80,7 @@ class RepairHistory:
         if self._path is None:
             return
         try:
-            self._path.parent.mkdir(parents=True, exist_ok=True)
+            create_directory(self._path.parent)
             text = self._path.read_text("utf-8", errors="replace") if self._path.exists() else ""
         except OSError as error:
             self._log_io_error(error)
@@ -143,7 +144,7 @@ class RepairHistory:
             self._rewrite()
             return
         try:
-            with self._path.open("a", encoding="utf-8") as file:
+            with open(self._path, "a", encoding="utf-8", opener=open_private) as file:
                 file.write(line)
         except OSError as error:
             self._log_io_error(error)
@@ -158,7 +159,9 @@ class RepairHistory:
         self._line_count = len(lines)
         temporary_path = self._path.with_suffix(".new")
         try:
-            temporary_path.write_text("".join(lines), "utf-8")
+            temporary_path.unlink(missing_ok=True)
+            with open(temporary_path, "x", encoding="utf-8", opener=open_private) as file:
+                file.writelines(lines)
             temporary_path.replace(self._path)
         except OSError as error:
             self._log_io_error(error)

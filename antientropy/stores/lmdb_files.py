@@ -45,7 +45,7 @@ from antientropy.errors import (
 from antientropy.limits import DIGESTS_PER_CHUNK_MAX, LMDB_READERS_MAX
 from antientropy.stores.base import RowHeader, RowReader
 from antientropy.stores.lmdb_records import REBUILD_ADVICE, DamageError, DamageGuard, Table
-from peerkit.files import FileLock
+from peerkit.files import FileLock, create_directory, open_private
 
 STORE_FORMAT: Final = b"antientropy rows 5"
 FORMAT_KEY: Final = b"format"
@@ -208,7 +208,7 @@ def lock_directory(path: Path) -> FileLock:
         StoreError: The path is not a directory, or cannot be written.
     """  # noqa: DOC501 - _make_store_error() returns a StoreError
     try:
-        path.mkdir(0o700, parents=True, exist_ok=True)  # Otherwise every local user could read the rows.
+        create_directory(path)
         return FileLock(path / "owner.lock")
     except BlockingIOError as error:
         raise StoreInUseError(
@@ -229,7 +229,7 @@ def reserve_lock_file(path: Path) -> None:
     Raises:
         OSError: The disk is full, or the file is not writable.
     """
-    descriptor = os.open(path / "lock.mdb", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    descriptor = open_private(path / "lock.mdb", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC)
     try:
         if hasattr(os, "posix_fallocate"):
             os.posix_fallocate(descriptor, 0, _LOCK_FILE_BYTES)

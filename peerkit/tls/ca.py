@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from peerkit.files import create_directory
 from peerkit.tls.certificates import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE, Identity, format_identity_uri, read_identity
@@ -203,7 +204,7 @@ def _encode_private_key(key: ec.EllipticCurvePrivateKey) -> bytes:
 def _write_files(directory: Path, files: Mapping[str, bytes]) -> None:
     """Replace each of ``files`` atomically. Private keys are readable only by their owner."""
     try:
-        directory.mkdir(parents=True, exist_ok=True)
+        create_directory(directory)
         for name, content in files.items():
             temp_path = directory / f".{name}.new"
             temp_path.unlink(missing_ok=True)

@@ -22,9 +22,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from peerkit.files import read_file, sync_directory, sync_file
+from peerkit.files import sync_directory, sync_file
 from peerkit.tls.errors import TlsError
-from peerkit.user_directory import check_private, open_user_directory
+from peerkit.user_directory import StateHomeError, check_private, open_user_directory
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
@@ -180,9 +180,12 @@ def open_user_file() -> Path:
     """
     try:
         path = open_user_directory() / USER_FILE
+        check_private(path.parent, path.parent.lstat())
         if not path.exists():
             _create_user_file(path)
-        check_private(path, forbidden_mode=0o077)
+        check_private(path, path.lstat())
+    except StateHomeError as error:
+        raise TlsError(str(error)) from None
     except OSError as error:
         raise TlsError(
             f"no secret is set, and the private one of this user cannot be kept on disk ({error}); correct that, or "
@@ -195,11 +198,16 @@ def read_user_file(path: Path) -> KeyMaterial:
     """Return the contents of the file that :func:`open_user_file` returned.
 
     Raises:
-        TlsError: If it is damaged.
+        TlsError: If it is damaged, or has been replaced by one that is not private.
     """
     try:
-        key, chain, ca_bundle = _PEM_PATTERN.findall(read_file(path))
+        with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK | os.O_NOFOLLOW)) as file:
+            # A user who can write to a parent directory may have exchanged ours since the path was checked.
+            check_private(path, os.fstat(file.fileno()))
+            key, chain, ca_bundle = _PEM_PATTERN.findall(file.read())
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(path, password="")
+    except PermissionError as error:
+        raise TlsError(f"the private secret of this user cannot be used: {error}") from None
     except (ValueError, OSError):
         raise TlsError(f"{path} is damaged; stop the processes that use it, and delete it") from None
     return KeyMaterial(key, chain, ca_bundle)

@@ -21,7 +21,9 @@ from namespaces import require_isolation
 
 from gossiper import AsyncGossiper, ConfigError, GossipConfig, Gossiper, GossipError, JoinError
 from gossiper_tools.kvstore.devcluster.children import ChildError
-from peerkit.tls.secret import generate_secret
+from peerkit.tls.errors import TlsError
+from peerkit.tls.secret import generate_secret, open_user_file, read_user_file
+from peerkit.user_directory import open_user_directory
 
 if TYPE_CHECKING:
     from tests.conftest import NodeFactory
@@ -131,6 +133,7 @@ def shared_directory(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(dir="/tmp") as directory:
         Path(directory).chmod(0o1777)
         monkeypatch.setenv("TMPDIR", directory)
+        monkeypatch.delenv("XDG_STATE_HOME")
         yield Path(directory)
 
 
@@ -140,7 +143,7 @@ def shared_directory(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 def test_two_users_cannot_read_join_or_impersonate_each_other(
     uids: tuple[int, int], ranges: int, shared_directory: Path
 ) -> None:
-    """The users have no account and no home, and inherit root's ``HOME`` and ``XDG_STATE_HOME``."""
+    """The users have no account and no home, and inherit root's ``HOME``."""
     name = uuid.uuid4().hex[:8]
     with ExitStack() as stack:
         processes = [spawn(stack, USER_SCRIPT, name, str(uid)) for uid in uids]
@@ -245,6 +248,23 @@ def test_credentials_that_others_could_read_or_plant_are_rejected(user_file: Pat
     with pytest.raises(ConfigError) as error:
         load_authority()
     assert f"{path} " in str(error.value)
+
+
+def test_credentials_that_are_exchanged_after_the_check_are_rejected(user_file: Path) -> None:
+    content = open_user_file().read_bytes()
+    user_file.parent.rename(user_file.parent.with_name("moved"))
+    user_file.parent.mkdir()
+    user_file.write_bytes(content)
+    user_file.chmod(0o644)
+    with pytest.raises(TlsError, match="other users"):
+        read_user_file(user_file)
+
+
+def test_planted_temporary_directory_is_rejected_for_job_records_too(home: Path) -> None:
+    home.touch()
+    (home.parent / f"gossiper-{os.geteuid()}").symlink_to(home.parent)
+    with pytest.raises(PermissionError, match="link"):
+        open_user_directory()
 
 
 @pytest.mark.parametrize(

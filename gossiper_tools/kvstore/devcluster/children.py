@@ -13,6 +13,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from peerkit.files import create_directory, open_private
+
 #: The time that a child has to exit after SIGTERM before it is killed.
 STOP_SECONDS_MAX: Final = 15.0
 #: The time that a child has to become ready. At startup it reads its entire store, at a million rows per second.
@@ -47,9 +49,9 @@ class Child:
 
     def spawn(self, command: Sequence[str]) -> None:
         """Run ``python -m <command>`` in the background. ``command`` is a module name followed by its arguments."""
-        self.directory.mkdir(parents=True, exist_ok=True)
+        create_directory(self.directory)
         self.ready_path.unlink(missing_ok=True)
-        with self.log_path.open("ab") as log:
+        with open(self.log_path, "ab", opener=open_private) as log:
             self.process = subprocess.Popen(  # noqa: S603 - runs the current interpreter
                 [*self.prefix, sys.executable, "-m", *command],
                 stdin=subprocess.PIPE,

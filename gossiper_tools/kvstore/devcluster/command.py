@@ -26,6 +26,7 @@ from gossiper_tools.kvstore.devcluster.processes import (
     start_cluster,
     stop_cluster,
 )
+from peerkit.files import create_directory, replace_file
 from peerkit.http import WebListener
 from peerkit.rpc.channels import ListenError
 
@@ -95,8 +96,8 @@ def _write_settings(node: LocalNode) -> None:
     """
     path = node.settings["config"] = node.directory.absolute() / "node.toml"
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(_SETTINGS.format(host_id=uuid.uuid5(_HOST_ID_NAMESPACE, node.name)))
+        create_directory(path.parent)
+        replace_file(path, _SETTINGS.format(host_id=uuid.uuid5(_HOST_ID_NAMESPACE, node.name)).encode())
     except OSError as error:
         raise ChildError(f"cannot write {path}: {error.strerror}") from None
 
