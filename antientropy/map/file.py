@@ -6,6 +6,7 @@ freely. It uses the rollback journal, because a damaged write-ahead log would lo
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -16,6 +17,9 @@ from typing import Final
 from antientropy.core.rows import Row
 from antientropy.errors import MapError
 from peerkit.files import create_directory
+from peerkit.logs import get_logger
+
+logger = get_logger(__name__)
 
 #: How long to wait for another process that is using the file. It holds the lock for one transaction.
 _LOCK_TIMEOUT_SECONDS: Final = 10.0
@@ -48,7 +52,8 @@ class MapFile:
         self.is_open = False
         self._path, self._cluster_name = path, cluster_name
         self._connection: sqlite3.Connection
-        self._last_sequence = 0
+        self._status: os.stat_result
+        self._last_sequence: int
 
     def check_directory(self) -> None:
         """Create the directory, and check that the file could be created in it."""
@@ -79,6 +84,7 @@ class MapFile:
                 if not may_create:
                     return
                 self._create()
+            self._status, self._last_sequence = self._path.stat(), 0
             uri = f"{self._path.as_uri()}?mode=rw"
             self._connection = sqlite3.connect(
                 uri, timeout=_LOCK_TIMEOUT_SECONDS, isolation_level="IMMEDIATE", check_same_thread=False, uri=True
@@ -89,6 +95,19 @@ class MapFile:
                 self._connection.close()
                 raise
         self.is_open = True
+
+    def close_if_deleted(self) -> bool:
+        """Close the file and return True if its path no longer leads to it. SQLite would reject every write to it."""
+        if not self.is_open:
+            return False
+        with self._translate_errors("read"), suppress(FileNotFoundError):
+            if os.path.samestat(self._path.stat(), self._status):
+                return False
+        logger.warning(
+            "%s was deleted or replaced, and is saved again; to reset a map, stop all members first", self._path
+        )
+        self.close()
+        return True
 
     def _prepare(self) -> None:
         self._connection.execute("PRAGMA synchronous = EXTRA")
@@ -127,6 +146,7 @@ class MapFile:
     def close(self) -> None:
         """Close the connection, if there is one."""
         if self.is_open:
+            self.is_open = False
             self._connection.close()
 
     def _describe_damage(self, detail: object) -> MapError:

@@ -142,7 +142,7 @@ class MapTable:
         self._digest = 0
         self._file, self._has_joined = file, has_joined
         self._unsaved: dict[bytes, Row] = {}
-        """The rows from peers that the file may lack. Until the file is open, these are all rows."""
+        """The rows that the file may lack. Until the file is open, these are all rows."""
 
     def open(self) -> None:
         """Build the Merkle tree, and load the file. Raise ``MapError`` if it cannot be read or created."""
@@ -162,8 +162,9 @@ class MapTable:
     def write(self, entries: Mapping[bytes, bytes], now_seconds: float) -> None:
         """Save and apply a local write, or raise ``MapError`` and change nothing. An empty value deletes its key."""
         has_joined = self._has_joined()
-        # A write to a file that is known to be damaged would be lost at the next start.
-        self._load_new_rows(may_create=has_joined)
+        # A write to a file that is known to be damaged would be lost at the next start. A new file gets the earlier
+        # rows first, so that a crash cannot leave this write without them.
+        self.sync_file(may_create=has_joined)
         if not has_joined and (self._file is None or not self._file.is_open):
             raise MapError(
                 "not_joined",
@@ -209,7 +210,7 @@ class MapTable:
         return rows
 
     def sync_file(self, *, may_create: bool) -> None:
-        """Load what other processes have saved, and save what only peers have sent. This may raise ``MapError``."""
+        """Load what other processes have saved, and save what the file lacks. This may raise ``MapError``."""
         self._load_new_rows(may_create=may_create)
         if self._file is not None and self._file.is_open and self._unsaved:
             self._file.save(self._unsaved.values())
@@ -218,6 +219,8 @@ class MapTable:
     def _load_new_rows(self, *, may_create: bool) -> None:
         if self._file is None:
             return
+        if self._file.close_if_deleted():
+            self._unsaved = {row.key: row for row in self.store.scan()}
         self._file.open(may_create=may_create)
         if not self._file.is_open:
             return
