@@ -58,8 +58,10 @@ TARGETS: Final = {
         "antientropy/core/tombstones.py",
         "antientropy/core/test_tombstones.py antientropy/replica/test_watermarks.py",
     ),
-    "map_file": ("antientropy/map/file.py", "antientropy/map/test_map_table.py"),
-    "map_table": ("antientropy/map/table.py", "antientropy/map/test_map_table.py"),
+    "map_table": (
+        "antientropy/map/table.py",
+        "antientropy/map/test_map_table.py antientropy/map/test_map_replication.py",
+    ),
     "map_replication": ("antientropy/map/replication.py", "antientropy/map/test_map_replication.py"),
     "roster": ("antientropy/sharded/core/roster.py", "antientropy/sharded/core/test_roster.py"),
     "quorum": ("antientropy/sharded/core/quorum.py", "antientropy/sharded/core/test_quorum.py"),

@@ -220,7 +220,7 @@ class MapTable:
         if self._file is None:
             return
         if self._file.close_if_deleted():
-            self._unsaved = {row.key: row for row in self.store.scan()}
+            self._unsaved = {row.key: row for row in self._iter_rows()}
         self._file.open(may_create=may_create)
         if not self._file.is_open:
             return
@@ -230,6 +230,12 @@ class MapTable:
         for row in rows:
             if self._unsaved.get(row.key) == row:
                 del self._unsaved[row.key]
+
+    def _iter_rows(self) -> Iterator[Row]:
+        last_key = None
+        while page := self.store.scan(after_key=last_key):
+            yield from page
+            last_key = page[-1].key
 
     def _apply(self, rows: Iterable[Row]) -> dict[bytes, Row]:
         """Apply those ``rows`` that win, and return them by key."""

@@ -157,7 +157,7 @@ async def test_each_root_is_pulled_once_and_pushed_writes_need_no_pull(world: Wo
     assert peer.calls == ["describe", "push", "push"]
     assert world.count("push_failures") == await world.count_warnings() == 1
     await peer.write(**{str(number): bytes(2**16) for number in range(9)})
-    await world.cluster.wait_until(lambda: world.count("repairs", outcome="completed"))
+    await world.cluster.wait_until(lambda: world.count("repairs", outcome="completed") > 0)
     assert (len(flags), world.count("repaired_rows"), world.count("writes")) == (11, 9, 2)
     peer.calls.clear()
     await asyncio.sleep(2)
@@ -170,7 +170,7 @@ async def test_failed_repair_is_reported_and_repeated(world: World) -> None:
     flags = await world.start_map()
     peer.replies["locate"] = lambda _: None
     await peer.write(key=1)
-    await world.cluster.wait_until(lambda: world.count("repairs", outcome="failed"))
+    await world.cluster.wait_until(lambda: world.count("repairs", outcome="failed") > 0)
     assert await world.count_warnings("cannot repair") == 1
     peer.replies["locate"] = peer.table.locate
     await world.cluster.wait_until(lambda: flags == {"key": 1})
@@ -227,9 +227,46 @@ async def test_deleted_directory_is_restored_without_a_write(world: World) -> No
     await flags.set("key", 1)
     shutil.rmtree(world.path)
     world.path.touch()
-    await world.cluster.wait_until(lambda: world.count("save_failures"))
+    await world.cluster.wait_until(lambda: world.count("save_failures") > 0)
     world.path.unlink()
-    await world.cluster.wait_until(world.count_saved_rows)
+    await world.cluster.wait_until(lambda: world.count_saved_rows() == 1)
     assert await world.count_warnings("was deleted") == await world.count_warnings("not being saved") == 1
     await flags.set("other", 1)
     assert world.count_saved_rows() == 2
+
+
+@in_world
+async def test_root_is_published_after_the_copy_and_after_writes(world: World) -> None:
+    def get_announcement() -> str:
+        return next(view.metadata[KEY] for view in world.member.members() if view.endpoint == world.member.endpoint)
+
+    peer = await world.start_peer(key=1)
+    flags = await world.start_map()
+    assert peer.table.root in get_announcement()
+    await flags.update({"first": 1, "second": 2})
+    await asyncio.sleep(2)
+    assert peer.table.root in get_announcement()
+    assert world.count("writes") == len(peer.table.values) - 1 == 2
+
+
+@in_world
+async def test_crashed_holder_causes_a_warning_because_it_may_have_unannounced_writes(world: World) -> None:
+    await world.cluster.start_node()
+    peer = await world.start_peer()
+    await world.cluster.converged()
+    await world.cluster.kill(peer.member)
+    await world.start_map()
+    await world.cluster.wait_until(world.is_ready)
+    assert await world.count_warnings("may have other writes") == 1
+
+
+@in_world
+async def test_stop_waits_for_a_push_in_flight(world: World) -> None:
+    peer = await world.start_peer()
+    flags = await world.start_map()
+    world.cluster.network.delay(world.member.endpoint, peer.member.endpoint, 0.4)
+    await flags.set("in flight", 1)
+    await asyncio.sleep(0.01)
+    await flags.set("queued", 1)
+    await world.cluster.stop(world.member)
+    assert len(peer.table.values) == 2

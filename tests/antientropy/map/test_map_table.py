@@ -79,7 +79,10 @@ def test_older_row_does_not_overwrite_a_newer_one_in_the_file(path: Path) -> Non
             assert file.read_new_rows() == []
 
 
-def test_deleted_file_is_rebuilt_by_the_next_write(open_copy: OpenCopy, path: Path) -> None:
+def test_deleted_file_is_rebuilt_by_the_next_write(
+    open_copy: OpenCopy, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("antientropy.stores.base.ROWS_PER_READ_MAX", 1)  # A large map has several pages.
     first, second = open_copy(path), open_copy(path)
     first.set(kept=1, deleted=1)
     first.write({encode_key("deleted"): b""}, 1)
@@ -132,8 +135,12 @@ def test_write_that_cannot_be_saved_has_not_happened(open_copy: OpenCopy, path: 
     copy = open_copy(path)
     copy.sync_file(may_create=True)
     with closing(sqlite3.connect(path)) as connection:
-        connection.execute("CREATE TRIGGER fail BEFORE INSERT ON entries BEGIN SELECT RAISE(ABORT, 'full'); END")
-    expect_error("storage", lambda: copy.set(key=1))
+        connection.execute(
+            "CREATE TRIGGER fail_at_the_second_row BEFORE INSERT ON entries "
+            "BEGIN SELECT RAISE(ABORT, 'full') FROM entries; END"
+        )
+    expect_error("storage", lambda: copy.set(first=1, second=1))
+    assert open_copy(path).values == {}
     assert (copy.values, copy.chunks, copy.changes, copy.root, copy.weight) == ({}, [], [], "", 0)
 
 
@@ -171,8 +178,9 @@ def test_limits_apply_only_to_local_growth(open_copy: OpenCopy, monkeypatch: pyt
 
 def test_entries_are_validated(open_copy: OpenCopy, monkeypatch: pytest.MonkeyPatch) -> None:
     source, copy, value = open_copy(), open_copy(), bytes(limits.MAP_VALUE_BYTES_MAX)
-    source.set(**{"\ud800": [1], "large": value})
-    assert source.values["\ud800"].copy() == [1]
+    source.set(**{"\ud800": {"list": [1]}, "large": value})
+    source.values["\ud800"].copy()["list"].clear()
+    assert source.values["\ud800"].copy() == {"list": [1]}
     expect_error("limit", lambda: source.set(large=value + b"x"))
     expect_error("limit", lambda: encode_key("k" * (limits.MAP_KEY_BYTES_MAX + 1)))
     monkeypatch.setattr(limits, "MAP_VALUE_BYTES_MAX", len(value) - 1)
@@ -189,3 +197,25 @@ def test_rows_are_sent_in_bounded_chunks(open_copy: OpenCopy, value_bytes: int, 
     assert (len(first), len(second)) == (chunk_rows, 2)
     tokens = np.array([row.token for row in first + second], dtype=np.uint64)
     assert copy.receive([source.fetch(encode_tokens(tokens))]) == first
+
+
+def test_rows_that_the_file_has_need_no_write_lock(
+    open_copy: OpenCopy, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise each write would make all workers of a machine queue for the lock."""
+    monkeypatch.setattr("antientropy.map.file._LOCK_TIMEOUT_SECONDS", 0)
+    source, copy = open_copy(path), open_copy(path)
+    source.set(key=1)
+    copy.receive(source.chunks)
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("BEGIN IMMEDIATE")
+        copy.sync_file(may_create=True)
+        source.sync_file(may_create=True)
+        expect_error("storage", lambda: copy.set(key=2), "locked")
+
+
+def test_close_releases_the_file(path: Path) -> None:
+    file = MapFile(path, "shop")
+    with closing(MapTable(file, lambda: True, lambda *_: None, lambda _: None)) as table:
+        table.sync_file(may_create=True)
+    assert not file.is_open
