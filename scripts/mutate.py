@@ -58,6 +58,11 @@ TARGETS: Final = {
         "antientropy/core/tombstones.py",
         "antientropy/core/test_tombstones.py antientropy/replica/test_watermarks.py",
     ),
+    "map_table": (
+        "antientropy/map/table.py",
+        "antientropy/map/test_map_table.py antientropy/map/test_map_replication.py",
+    ),
+    "map_replication": ("antientropy/map/replication.py", "antientropy/map/test_map_replication.py"),
     "roster": ("antientropy/sharded/core/roster.py", "antientropy/sharded/core/test_roster.py"),
     "quorum": ("antientropy/sharded/core/quorum.py", "antientropy/sharded/core/test_quorum.py"),
     "placement": ("antientropy/sharded/core/placement.py", "antientropy/sharded/core/test_placement.py"),
