@@ -50,6 +50,10 @@ TARGETS: Final = {
     "overlay": ("gossiper/core/state/overlay.py", "gossiper/core/state/test_overlay.py"),
     "lifecycle": ("gossiper/core/lifecycle/phases.py", "gossiper/core/lifecycle/test_lifecycle_rules.py"),
     "leadership": ("gossiper/coordination/election/leadership.py", ROLE_TESTS),
+    "poll": (
+        "gossiper/coordination/election/poll.py",
+        "gossiper/coordination/election/test_poll.py gossiper/coordination/election/test_leadership_rules.py",
+    ),
     "scheduler": ("gossiper/coordination/jobs/scheduler.py", "gossiper/coordination/jobs/test_job_rules.py"),
     "job_records": ("gossiper/coordination/jobs/records.py", "gossiper/coordination/jobs/test_job_rules.py"),
     "credentials": ("peerkit/tls/credentials.py", "peerkit/tls/test_secret_credentials.py"),
