@@ -21,7 +21,7 @@ class Claim(NamedTuple):
     """A candidate publishes this for each role. Only a leader has a ballot, a token and a side."""
 
     ballot: int = 0
-    """The precedence among claims. It starts at the token, and rises when the leader overrules a smaller side."""
+    """The precedence among claims. It starts at the token, and rises when the leader overrules a rival."""
     token: int = 0
     side_size: int = 0
     """The number of members on the leader's side, including itself. It falls immediately, and grows with a delay."""

@@ -88,7 +88,9 @@ def test_successor_of_a_restarted_leader_needs_only_replies() -> None:
     assert wait_for_claim(node) == 0
 
 
-@pytest.mark.parametrize(("opinion", "seconds"), [(Liveness.DOWN, 0), (Liveness.ALIVE, math.inf)])
+@pytest.mark.parametrize(
+    ("opinion", "seconds"), [(Liveness.DOWN, 0), (Liveness.ALIVE, math.inf), (Liveness.SUSPECT, math.inf)]
+)
 def test_silent_leader_is_replaced_only_if_the_others_agree(opinion: Liveness, seconds: float) -> None:
     node = create_candidate(3)
     node.opinion = opinion
@@ -259,9 +261,13 @@ def test_leader_overrules_a_smaller_side_and_keeps_its_token(rival_size: int, si
 @pytest.mark.parametrize(
     ("size", "lost_count", "rival", "seconds"),
     [
-        (3, 0, Claim(HIGH, HIGH, 2), 0),
-        (4, 1, Claim(HIGH, HIGH, 2), 10),
-        (4, 2, Claim(HIGH, HIGH, 2), 0),
+        (2, 0, Claim(HIGH, HIGH, 2), 0),
+        (3, 1, Claim(HIGH, HIGH, 2), 10),
+        (3, 2, Claim(HIGH, HIGH, 2), 0),
+        # The rival has the older tenure.
+        (3, 0, Claim(HIGH, 7, 2), 0),
+        (4, 1, Claim(HIGH, 7, 2), 10),
+        (4, 2, Claim(HIGH, 7, 2), 0),
         (4, 0, Claim(TOKEN_MAX, HIGH, 1), 10),
     ],
 )
@@ -271,7 +277,18 @@ def test_leader_gives_way_once_it_cannot_win(size: int, lost_count: int, rival: 
     node.apply(B, {"LEADERSHIP": format_rows({ROLE: Claim(HIGH - 1, 5, 1)}) or ""}, 11)
     node.learn_claim(A, rival)
     assert not node.leadership.may_start_work(ROLE)
-    assert (node.run_until(lambda: not node.token), list_changes(node)[1:]) == (seconds, [(A, HIGH)])
+    assert (node.run_until(lambda: not node.token), list_changes(node)[1:]) == (seconds, [(A, rival.token)])
+
+
+@pytest.mark.parametrize("side_size", [1, 2])
+@pytest.mark.parametrize("is_rejected", [False, True])
+def test_older_tenure_wins_a_tie_unless_the_store_has_rejected_it(side_size: int, *, is_rejected: bool) -> None:
+    node = create_leader(2 * side_size - 1)
+    token = node.token
+    if is_rejected:
+        node.handle(HigherTokenReported(ROLE, HIGH))
+    node.learn_claim(A, Claim(HIGH, HIGH, side_size))
+    assert node.leadership.leaders[ROLE].token == (HIGH if is_rejected else token)
 
 
 def test_rejected_token_is_renewed_with_a_growing_delay() -> None:
