@@ -70,7 +70,7 @@ HEALTH_REASON_BYTES_MAX: Final = 256
 # -- leadership --------------------------------------------------------------------------------------------------------
 
 ROLE_BYTES_MAX: Final = 64
-#: The maximum number of roles for which a member has jobs. Their claims and runs take at most 8 kB.
+#: The maximum number of roles for which a member has jobs. Their claims and runs take at most 9 kB.
 ROLES_PER_MEMBER_MAX: Final = 16
 #: The maximum number of roles whose latest run a member remembers.
 JOB_RECORDS_MAX: Final = 1_024

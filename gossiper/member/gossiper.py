@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 from gossiper import limits
 from gossiper.config import GossipConfig
 from gossiper.coordination.events import Event
+from gossiper.coordination.jobs.periods import DEFAULT_RETRIES
 from gossiper.core.dissemination.rumours import BATCH_SECONDS
 from gossiper.core.model.effects import Broadcast, LeaveRequested, ShutdownRequested
 from gossiper.core.model.messages import Liveness, UserEvent
@@ -328,25 +329,28 @@ class AsyncGossiper(GossiperBase):
         cron: str | None = None,
         timezone: str | tzinfo | None = None,
         timeout_seconds: float | None = None,
+        retries: int = DEFAULT_RETRIES,
     ) -> None:
         """Run ``function(run)`` once per period, on the one member that leads ``role``.
 
         This makes the member a candidate for the role, and may be called before the start. The job runs in
         a task on the event loop on which the gossiper was started.
 
-        Each attempt is recorded on disk and on the peers before it starts. After an exception, a timeout or a crash,
-        the job is tried again after 10 seconds and once more after 60. Missed periods are logged, and are not made up
-        for. ``docs/leadership.md`` lists what can repeat or skip a run.
+        Each attempt is recorded on disk and on the peers before it starts. A new job first runs in its next period,
+        unless the current one began at most a minute ago. Missed periods are logged, and are not made up for.
+        ``docs/leadership.md`` lists what can repeat or skip a run.
 
         Args:
             role: The name of the job, at most 64 bytes. It must be the same on all members.
             function: A coroutine function that receives the :class:`Run`. It is cancelled when the tenure ends.
             interval_seconds: The length of a period, from one gossip interval to 366 days. Periods are aligned to the
-                Unix epoch. A new job runs immediately.
-            cron: A cron expression with five fields, instead of an interval. A new job waits for the next match,
-                unless the last one was at most a minute ago.
+                Unix epoch.
+            cron: A cron expression with five fields, instead of an interval.
             timezone: The time zone of ``cron``, such as "Europe/Paris". Default: UTC.
             timeout_seconds: The time after which an attempt is cancelled and has failed. Default: none.
+            retries: How often a failed run is retried within its period. The delays grow from 10 seconds to an hour,
+                so the default covers almost five hours. An orderly stop uses up no retry. The third crash of a period
+                ends its retries.
 
         Raises:
             TypeError: An argument has the wrong type, ``function`` does not accept one argument, or not exactly one of
@@ -355,7 +359,7 @@ class AsyncGossiper(GossiperBase):
             LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
             NotRunningError: The gossiper has stopped.
         """
-        schedule = build_schedule(interval_seconds, cron, timezone, self.config.interval_seconds)
+        schedule = build_schedule(interval_seconds, cron, timezone, retries, self.config.interval_seconds)
         self._jobs.add_leader_job(role, function, schedule, timeout_seconds)
 
     def run_while_leader(self, role: str, function: Callable[[Tenure], Awaitable[object]]) -> None:
@@ -798,26 +802,29 @@ class Gossiper(GossiperBase):
         cron: str | None = None,
         timezone: str | tzinfo | None = None,
         timeout_seconds: float | None = None,
+        retries: int = DEFAULT_RETRIES,
     ) -> None:
         """Run ``function(run)`` once per period, on the one member that leads ``role``.
 
         This makes the member a candidate for the role, and may be called before the start. The job runs in
         a thread of its own, which cannot be interrupted. A long job should return once ``run.is_active`` is False.
 
-        Each attempt is recorded on disk and on the peers before it starts. After an exception, a timeout or a crash,
-        the job is tried again after 10 seconds and once more after 60. Missed periods are logged, and are not made up
-        for. ``docs/leadership.md`` lists what can repeat or skip a run.
+        Each attempt is recorded on disk and on the peers before it starts. A new job first runs in its next period,
+        unless the current one began at most a minute ago. Missed periods are logged, and are not made up for.
+        ``docs/leadership.md`` lists what can repeat or skip a run.
 
         Args:
             role: The name of the job, at most 64 bytes. It must be the same on all members.
             function: A function that receives the :class:`Run`.
             interval_seconds: The length of a period, from one gossip interval to 366 days. Periods are aligned to the
-                Unix epoch. A new job runs immediately.
-            cron: A cron expression with five fields, instead of an interval. A new job waits for the next match,
-                unless the last one was at most a minute ago.
+                Unix epoch.
+            cron: A cron expression with five fields, instead of an interval.
             timezone: The time zone of ``cron``, such as "Europe/Paris". Default: UTC.
             timeout_seconds: The time after which an attempt has failed. This member then does not lead the role until
                 the function has returned. Default: none.
+            retries: How often a failed run is retried within its period. The delays grow from 10 seconds to an hour,
+                so the default covers almost five hours. An orderly stop uses up no retry. The third crash of a period
+                ends its retries.
 
         Raises:
             TypeError: An argument has the wrong type, ``function`` does not accept one argument, or not exactly one of
@@ -826,7 +833,7 @@ class Gossiper(GossiperBase):
             LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
             NotRunningError: The gossiper has stopped.
         """
-        schedule = build_schedule(interval_seconds, cron, timezone, self.config.interval_seconds)
+        schedule = build_schedule(interval_seconds, cron, timezone, retries, self.config.interval_seconds)
         self._jobs.add_leader_job(role, function, schedule, timeout_seconds)
 
     def run_while_leader(self, role: str, function: Callable[[Tenure], object]) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from example_programs import Programs, request_json
 from job_drill import JobDrill, replace_job
+from job_periods import compute_long_interval
 from page_runner import OpenPage, wait_for_output
 from pages import find_commands, find_example, find_files, find_sessions
 
@@ -30,7 +31,7 @@ from gossiper import Gossiper
 
 directory = pathlib.Path(__file__).parent
 g = Gossiper(sys.argv[1])
-g.run_periodically("report", lambda run: sys.stdout.write("runs the job\\n"), interval_seconds=366 * 86_400)
+g.run_periodically("report", lambda run: sys.stdout.write("runs the job\\n"), interval_seconds=LONG_INTERVAL)
 print("imported")
 while not (directory / "start").exists():
     time.sleep(0.005)
@@ -95,7 +96,7 @@ async def test_nightly_job_is_accepted_and_prints_its_period(
 
 
 def test_workers_that_start_together_run_the_job_once(tmp_path: Path, eventually: Callable[..., None]) -> None:
-    (tmp_path / "worker.py").write_text(SIMULTANEOUS_WORKER)
+    (tmp_path / "worker.py").write_text(SIMULTANEOUS_WORKER.replace("LONG_INTERVAL", str(compute_long_interval())))
     with ExitStack() as exit_stack:
         programs, name = Programs(tmp_path, exit_stack), uuid.uuid4().hex
         programs.environment.clear()  # The workers have only a cluster name.

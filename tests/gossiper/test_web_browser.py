@@ -10,13 +10,12 @@ from wsgiref.types import StartResponse, WSGIEnvironment
 
 import pytest
 from browser import open_in_browser
+from job_periods import compute_long_interval
 from playwright.sync_api import Page, expect
 
 from gossiper.testing import BlockingCluster
 from gossiper.web import WebPage
 from peerkit.http import WebListener
-
-YEAR_SECONDS = 365 * 86_400
 
 
 @pytest.fixture(scope="module")
@@ -131,8 +130,8 @@ def test_page_shows_the_leader_and_token_of_each_role(site: Site) -> None:
 
 def test_page_shows_the_last_run_the_next_run_and_the_delay_of_each_job(site: Site) -> None:
     worker = site.cluster.start_node()
-    worker.run_periodically("broken", lambda _run: 1 / 0, interval_seconds=YEAR_SECONDS)
-    worker.run_periodically("healthy", lambda _run: None, interval_seconds=YEAR_SECONDS)
+    worker.run_periodically("broken", lambda _run: 1 / 0, interval_seconds=compute_long_interval())
+    worker.run_periodically("healthy", lambda _run: None, interval_seconds=compute_long_interval())
     broken, healthy = (site.page.locator("#leader-rows .runs").nth(index) for index in range(2))
     expect(broken.locator(".warning")).to_have_text([re.compile("failed"), re.compile("overdue")])
     expect(healthy).to_contain_text("succeeded", use_inner_text=True)

@@ -1,4 +1,4 @@
-"""Schedules, which divide the wall clock into periods. All times are Unix times in milliseconds."""
+"""Schedules, which divide the wall clock into periods and limit their retries. Times are Unix times in milliseconds."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from typing import ClassVar, Final
 
 #: How far the search for a cron period starts before the present. It covers a change of daylight saving time.
 _SHIFT_MS: Final = 3 * 3_600_000
+#: How often a period is retried by default. With the scheduler's delays, that covers an outage of almost five hours.
+DEFAULT_RETRIES: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,6 +18,7 @@ class IntervalSchedule:
     """Periods of a fixed length, aligned to the Unix epoch."""
 
     interval_ms: int
+    retries: int = DEFAULT_RETRIES
     timezone: ClassVar[tzinfo] = UTC
 
     def find_period(self, now_ms: int) -> tuple[int, int]:
@@ -37,6 +40,7 @@ class CronSchedule:
 
     expression: str
     timezone: tzinfo
+    retries: int = DEFAULT_RETRIES
 
     def find_period(self, now_ms: int) -> tuple[int, int]:
         """Return the start and the end of the period that contains ``now_ms``."""

@@ -65,6 +65,12 @@ class RunRecord(NamedTuple):
     """The time since which a success is owed. After a success, it is the end of that run."""
     crash_count: int
     """The number of consecutive attempts that were lost soon after their start."""
+    ended_ms: int = 0
+    """The time at which the outcome was recorded, or 0."""
+    spent_count: int = 0
+    """The number of attempts of this period that have ended, except those that an orderly stop interrupted."""
+    lost_count: int = 0
+    """The number of attempts of this period that were lost."""
 
     @property
     def order(self) -> tuple[int, ...]:
@@ -109,7 +115,7 @@ def parse_records(value: str | None, count_max: int = ROLES_PER_MEMBER_MAX) -> d
 
 
 def _is_valid(record: RunRecord) -> bool:
-    times_ms = (record.period_ms, record.next_ms, record.started_ms, record.owed_ms)
+    times_ms = (record.period_ms, record.next_ms, record.started_ms, record.owed_ms, record.ended_ms)
     return record.outcome <= max(Outcome) and max(times_ms) <= _TIME_MS_MAX
 
 
@@ -133,12 +139,12 @@ class RunRecords:
 
     Attributes:
         highest: The record of each role. The dict is replaced and never changed.
-        changed_at: The monotonic time at which this node learned of each record.
+        ended_at: The monotonic time that corresponds to the ``ended_ms`` of each record.
     """
 
     def __init__(self, core: CoreInterface) -> None:
         self.highest: dict[str, RunRecord] = {}
-        self.changed_at: dict[str, float] = {}
+        self.ended_at: dict[str, float] = {}
         self._core = core
         self._published: dict[Member, dict[str, RunRecord]] = {}
         """The records that each peer publishes."""
@@ -160,11 +166,16 @@ class RunRecords:
     def merge(self, *sources: Mapping[str, RunRecord]) -> None:
         """Keep those of the records in ``sources`` that are higher than the known ones."""
         highest = merge_records((self.highest, *sources), self._core.now.wall_ms)
-        changed_at = dict.fromkeys(highest, self._core.now.monotonic)
-        for role, record in highest.items():
-            if record == self.highest.get(role):
-                changed_at[role] = self.changed_at[role]
-        self.highest, self.changed_at = highest, changed_at
+        self.ended_at = {role: self._find_end_time(role, record) for role, record in highest.items()}
+        self.highest = highest
+
+    def _find_end_time(self, role: str, record: RunRecord) -> float:
+        # The time is converted only once, so that a step of the wall clock does not move a retry.
+        if role in self.highest and self.highest[role].ended_ms == record.ended_ms:
+            return self.ended_at[role]
+        # The attempt has ended by now, even if the clock of its leader was ahead of the local one.
+        age_ms = max(0, self._core.now.wall_ms - record.ended_ms)
+        return self._core.now.monotonic - age_ms / 1000
 
     def start_round(self) -> None:
         """Forget what former members have published, and apply any change of the clock."""

@@ -5,7 +5,9 @@ returned. These invariants hold:
 
 1. Only the leader starts a run, and only while its view is current. A job never overlaps with itself on one member.
 2. An attempt is recorded before it is executed, so a job that kills its process cannot start again immediately.
-3. A period gets at most ``len(RETRY_SECONDS) + 1`` attempts, and none after a success.
+3. A period gets no attempt after a success, after its last retry, or after ``LOST_ATTEMPTS_MAX`` crashes. An attempt
+   that an orderly stop interrupts does not count. The counts and the start of a delay are part of the record, so a
+   change of leader resets neither.
 4. The record of a run is published no later than the resignation of its leader.
 5. A run, its timeout and its guard end with the tenure.
 6. The recorded period lasts, and keeps its attempts, until a period of the leader's schedule is due (see ``_is_due``).
@@ -39,18 +41,20 @@ from gossiper.coordination.jobs.effects import (
     SaveRecords,
     StartRun,
 )
-from gossiper.coordination.jobs.periods import CronSchedule, Schedule, to_datetime
+from gossiper.coordination.jobs.periods import Schedule, to_datetime
 from gossiper.coordination.jobs.records import Outcome, RunRecord, RunRecords
 from gossiper.core.interface import CoreInterface
-from gossiper.core.model.application_states import ApplicationState
+from gossiper.core.model.application_states import ApplicationState, Status
 from gossiper.core.model.effects import Count, Warn
 from gossiper.core.model.events import MembershipEvent
 from gossiper.core.model.member import NEVER
 from gossiper.core.model.timer import Timer
 from gossiper.limits import TOKEN_MAX
 
-#: The delays before the second and the third attempt of a period.
-RETRY_SECONDS: Final = (10.0, 60.0)
+#: The delays before the retries of a period. The last one repeats.
+RETRY_SECONDS: Final = (10.0, 60.0, 120.0, 300.0, 600.0, 1800.0, 3600.0)
+#: The number of crashes after which a period is abandoned, so that a job that kills its process spares the others.
+LOST_ATTEMPTS_MAX: Final = 3
 #: The delays before a job without a schedule is called again, after its first, second, third and any later failure.
 RESTART_SECONDS: Final = (1.0, 2.0, 4.0, 8.0)
 #: The least delay of any attempt, by the number of consecutive crashes. The first two pass for ordinary failovers.
@@ -65,8 +69,9 @@ STUCK_SECONDS: Final = 1.0
 RECOVERY_SECONDS: Final = 2.0
 #: How long an attempt waits for the disk, and then for a peer to acknowledge its record.
 RECORD_WAIT_SECONDS: Final = 2.0
-#: How old a match may be when its cron job is added, and still run. Without a limit, each new job would run at once.
-FIRST_CRON_DELAY_MS_MAX: Final = 60_000
+#: How old a period may be when its job is added, and still run. An older one may have run on members whose records
+#: are lost, so each replacement of workers without a volume would repeat it.
+FIRST_PERIOD_AGE_MS_MAX: Final = 60_000
 #: The maximum number of skipped periods that are counted at a time.
 SKIPS_COUNTED_MAX: Final = 10_000
 #: The record of a job that has never run. It names no period, so that it outranks no attempt under any schedule.
@@ -218,6 +223,8 @@ class Scheduler:
         effects: list[JobEffect] = []
         for job in self._jobs.values():
             if job.run is not None:
+                # Without a run, the member may not have joined. It then rejects a request to leave, and continues.
+                self._is_stopping = True
                 effects += self._interrupt(job, job.run)
         self._publish()
         self._needs_step = True
@@ -275,7 +282,13 @@ class Scheduler:
             return self._start(job, last, first._replace(owed_ms=owed_ms))
         effects = self._correct_next_run(job, last) + self._report_omitted_period(job, last)
         if not last.is_settled:
-            retry = first._replace(period_ms=last.period_ms, attempt=last.attempt + 1, owed_ms=last.owed_ms)
+            retry = first._replace(
+                period_ms=last.period_ms,
+                attempt=_increment(last.attempt),
+                owed_ms=last.owed_ms,
+                spent_count=last.spent_count,
+                lost_count=last.lost_count,
+            )
             effects += self._start(job, last, retry)
         return effects
 
@@ -306,12 +319,11 @@ class Scheduler:
         # Only the latest period is recorded, so an earlier one may have succeeded already.
         if start_ms <= last.period_ms:
             return False
-        # A match that was announced is made up after an outage, however old it is.
-        is_announced = last.is_periodic and last.next_ms <= start_ms
-        if is_announced or not isinstance(job.schedule, CronSchedule):
+        # A period that was announced is made up after an outage, however old it is.
+        if last.is_periodic and last.next_ms <= start_ms:
             return True
         added_ms = now.wall_ms - round(1000 * (now.monotonic - job.added_at))
-        return added_ms - start_ms <= FIRST_CRON_DELAY_MS_MAX
+        return added_ms - start_ms <= FIRST_PERIOD_AGE_MS_MAX
 
     def _correct_next_run(self, job: _Job, last: RunRecord) -> list[JobEffect]:
         """Let the recorded period end with the current one, so that all members know when a run is owed.
@@ -325,7 +337,7 @@ class Scheduler:
             return []
         # The calls of a job without a schedule must not turn into attempts that are retried.
         record = last if last.is_periodic else _NO_RUN._replace(period_ms=last.period_ms)
-        revision, token = min(record.revision + 1, TOKEN_MAX), self._leadership.get_token(job.role)
+        revision, token = _increment(record.revision), self._leadership.get_token(job.role)
         self.records.merge({job.role: record._replace(revision=revision, token=token, next_ms=job.period[1])})
         return _report_skips(job, last, self._core.now.wall_ms)
 
@@ -336,16 +348,16 @@ class Scheduler:
         if is_attempted or job.omitted_ms == start_ms or not self._ensure_current_view():
             return []
         job.omitted_ms = start_ms
-        if last.period_ms < start_ms:
-            reason = "its schedule is newer than that"
-        else:
-            reason = f"it has already started that of {_format_time(last.period_ms)} under another schedule"
-        text = f"the job {job.role!r} starts no run for its period of {_format_time(start_ms)}, because {reason}"
+        text = (
+            f"the job {job.role!r} starts no run for its period of {_format_time(start_ms)}, which began before the "
+            f"job was added with this schedule; its next run is at {_format_time(job.period[1])}"
+        )
         return [Warn(None, text)]
 
     def _start(self, job: _Job, last: RunRecord, attempt: RunRecord) -> list[JobEffect]:
         """Send ``attempt`` to the disk, unless it must still wait."""
-        if not (self.timer.has_come(self._find_start_time(job, last, attempt)) and self._ensure_current_view()):
+        start_at = self.records.ended_at.get(job.role, NEVER) + _compute_delay(last, attempt.period_ms)
+        if not (self.timer.has_come(start_at) and self._ensure_current_view()):
             return []
         # Until it is on disk, the attempt is kept out of the records that are published.
         now = self._core.now.monotonic
@@ -356,20 +368,13 @@ class Scheduler:
             effects += _report_abandonment(job.role, last)
         return [*effects, SaveRecords({job.role: attempt})]
 
-    def _find_start_time(self, job: _Job, last: RunRecord, attempt: RunRecord) -> float:
-        """Return the monotonic time before which ``attempt`` must not start."""
-        # An attempt that began during this tenure under a higher token is that of a follower that was overruled. Its
-        # fate says nothing about the job, and the delay could cost a short period. A token is a time in microseconds.
-        if not last.attempt or attempt.token < min(last.token, 1000 * last.started_ms):
-            return NEVER
-        return self.records.changed_at[job.role] + _compute_delay(last, attempt.period_ms)
-
     def _record_loss(self, job: _Job, last: RunRecord) -> list[JobEffect]:
         """Record that the attempt of another tenure has not finished."""
         is_stable = not last.is_periodic and self._core.now.wall_ms - last.started_ms > 1000 * STABLE_SECONDS
         crash_count = 1 if is_stable else min(last.crash_count + 1, len(CRASH_SECONDS))
         self.timer.wake_at(self._core.now.monotonic)
-        return self._record(job, last._replace(crash_count=crash_count), Outcome.LOST)
+        record = last._replace(crash_count=crash_count, lost_count=_increment(last.lost_count))
+        return self._record(job, record, Outcome.LOST)
 
     # -- during a run ------------------------------------------------------------------------------------------------
 
@@ -426,7 +431,7 @@ class Scheduler:
             if job.schedule is None:
                 run.record = run.record._replace(period_ms=_choose_period_after(last, self._core.now.wall_ms))
             elif last.period_ms == run.record.period_ms and last.outcome != Outcome.SUCCEEDED:
-                run.record = run.record._replace(attempt=last.attempt, revision=min(last.revision + 1, TOKEN_MAX))
+                run.record = run.record._replace(attempt=last.attempt, revision=_increment(last.revision))
             self.records.merge({job.role: run.record})
         return self._end(job, run, Outcome.TIMED_OUT) if self.timer.has_come(run.deadline) else []
 
@@ -490,10 +495,14 @@ class Scheduler:
         if outcome in (Outcome.LOST, Outcome.TIMED_OUT) or (outcome is Outcome.INTERRUPTED and record.is_periodic):
             text = f"attempt {record.attempt} of the job {job.role!r} {_DESCRIPTIONS[outcome]}"
             effects.append(Warn(None, text))
-        if outcome is not Outcome.SUCCEEDED and record.is_periodic and record.attempt > len(RETRY_SECONDS):
+        # A deployment must not use up the attempts. Any other loss of the role counts, because the job may cause it.
+        is_orderly_stop = self._is_stopping or self._core.local.status != Status.NORMAL
+        if not (outcome is Outcome.INTERRUPTED and is_orderly_stop):
+            record = record._replace(spent_count=_increment(record.spent_count))
+        if outcome is not Outcome.SUCCEEDED and _is_exhausted(record, job.schedule):
             outcome = Outcome.ABANDONED
             effects += _report_abandonment(job.role, record)
-        self.records.merge({job.role: record._replace(outcome=outcome)})
+        self.records.merge({job.role: record._replace(outcome=outcome, ended_ms=self._core.now.wall_ms)})
         return effects
 
 
@@ -504,11 +513,26 @@ _DESCRIPTIONS: Final = {
 }
 
 
+def _increment(count: int) -> int:
+    """Return the next count that peers accept in a record."""
+    return min(count + 1, TOKEN_MAX)
+
+
+def _is_exhausted(record: RunRecord, schedule: Schedule | None) -> bool:
+    """Return True if the period of ``record`` has had its last attempt."""
+    if schedule is None or not record.is_periodic:
+        return False
+    return record.spent_count > schedule.retries or record.lost_count >= LOST_ATTEMPTS_MAX
+
+
 def _compute_delay(last: RunRecord, period_ms: int) -> float:
-    """Return the seconds to wait between learning the outcome of ``last`` and an attempt for ``period_ms``."""
-    seconds = CRASH_SECONDS[min(last.crash_count, len(CRASH_SECONDS) - 1)] if last.outcome != Outcome.SUCCEEDED else 0.0
+    """Return the seconds to wait between the end of ``last`` and an attempt for ``period_ms``."""
+    # An interruption is no sign of an outage, and a delay could cost a short period.
+    if last.outcome in (Outcome.SUCCEEDED, Outcome.INTERRUPTED):
+        return 0.0
+    seconds = CRASH_SECONDS[min(last.crash_count, len(CRASH_SECONDS) - 1)]
     if last.is_periodic and last.period_ms == period_ms:
-        return max(seconds, RETRY_SECONDS[min(last.attempt, len(RETRY_SECONDS)) - 1])
+        return max(seconds, RETRY_SECONDS[min(last.spent_count, len(RETRY_SECONDS)) - 1])
     if not last.is_periodic and last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
         return RESTART_SECONDS[min(last.attempt, len(RESTART_SECONDS)) - 1]
     return seconds
@@ -519,7 +543,7 @@ def _continue_after(last: RunRecord, first: RunRecord) -> RunRecord:
     attempt = 1
     if not last.is_periodic and last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
         was_stable = first.started_ms - last.started_ms > 1000 * STABLE_SECONDS
-        attempt = 1 if was_stable else min(last.attempt + 1, TOKEN_MAX)
+        attempt = 1 if was_stable else _increment(last.attempt)
     return first._replace(period_ms=_choose_period_after(last, first.started_ms), attempt=attempt)
 
 

@@ -53,6 +53,7 @@ KINDS = {
     "host_id": Kind("x", NOT_TEXT, (SURROGATE, "")),
     "endpoint": Kind(PEER, (*NOT_TEXT, ("127.0.0.1", 9)), (SURROGATE, "", "a b:1", "host:99999")),
     "count": Kind(1, (*NOT_NUMBERS, None, 1.5), (-1,)),
+    "retries": Kind(1, (*NOT_NUMBERS, None, 1.5), (-1,)),
     "token": Kind(1, (*NOT_NUMBERS, None, 1.5), (-1, 2**64)),
     "payload": Kind("x", (42, None, {"a": 1}, [1]), (SURROGATE, "é" * 513, bytes(1025))),
     "values": Kind({"a": "b"}, ("a", None, [("a", "b")], {"a": 1}, {1: "a"}, {"a": b"b"}), ({"a": SURROGATE},)),

@@ -15,6 +15,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
+from job_periods import LONG_SECONDS, compute_long_interval
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig, Gossiper, Run, Tenure
@@ -30,7 +31,9 @@ class Job:
     """A job that records its starts, and then does what ``behavior`` does."""
 
     def __init__(self, behavior: Behavior | None = None, **schedule: Any) -> None:
-        self.behavior, self.schedule = behavior, schedule or {"interval_seconds": DAY}
+        self.behavior, self.schedule = behavior, schedule
+        if "cron" not in schedule:
+            schedule.setdefault("interval_seconds", LONG_SECONDS)
         self.runs: list[Run] = []
         self.members: list[AsyncGossiper] = []
         self.times: list[float] = []
@@ -157,13 +160,13 @@ async def test_failing_leader_passes_the_role_to_each_other_candidate(cluster: M
 async def test_failing_leader_without_a_substitute_keeps_its_tenure(cluster: Members) -> None:
     job = Job(fail).add_to(*cluster.nodes)
     await asyncio.sleep(200)
-    assert job.gaps == pytest.approx([10, 60], abs=0.1)
+    assert job.gaps == pytest.approx([10, 60, 120], abs=0.1)
     assert len({run.token for run in job.runs}) == 1
 
 
 @cluster_of(1)
 async def test_coroutine_is_cancelled_at_its_timeout(cluster: Members) -> None:
-    job = Job(lambda _: asyncio.sleep(6 if len(job.runs) == 1 else 4), interval_seconds=DAY, timeout_seconds=5)
+    job = Job(lambda _: asyncio.sleep(6 if len(job.runs) == 1 else 4), timeout_seconds=5)
     job.add_to(*cluster.nodes)
     await asyncio.sleep(11)
     (report,) = cluster.nodes[0].jobs()
@@ -231,7 +234,7 @@ async def test_cron_job_waits_for_its_time_and_is_reported(cluster: Members) -> 
 )
 def test_cron_periods_follow_each_other_across_daylight_saving_time(cron: str, day: str, expected: list[str]) -> None:
     zone = ZoneInfo("Europe/Paris")
-    schedule = build_schedule(None, cron, "Europe/Paris", 1.0)
+    schedule = build_schedule(None, cron, "Europe/Paris", 0, 1.0)
     first_ms = int(1000 * datetime.fromisoformat(day).replace(tzinfo=zone).timestamp())
     times_ms = range(first_ms, first_ms + 3 * DAY * 1000, 450_000)
     periods = [schedule.find_period(now_ms) for now_ms in times_ms]
@@ -310,7 +313,7 @@ async def test_coroutine_that_swallows_its_cancellation_has_not_succeeded(cluste
         with suppress(asyncio.CancelledError):
             await asyncio.sleep(100)
 
-    job = Job(swallow, interval_seconds=DAY, timeout_seconds=1).add_to(*cluster.nodes)
+    job = Job(swallow, timeout_seconds=1, retries=2).add_to(*cluster.nodes)
     await asyncio.sleep(100)
     assert (len(job.runs), cluster.nodes[0].jobs()[0].outcome) == (3, "abandoned")
 
@@ -335,7 +338,8 @@ async def test_periods_differ_when_the_clocks_go_back(cluster: Members) -> None:
 
 @cluster_of(3)
 async def test_run_is_reported_as_running_after_an_isolated_member_has_given_up(cluster: Members) -> None:
-    job = Job(lambda member: asyncio.sleep(300) if member is job.members[0] else fail(member)).add_to(*cluster.nodes)
+    job = Job(lambda member: asyncio.sleep(300) if member is job.members[0] else fail(member), retries=2)
+    job.add_to(*cluster.nodes)
     await asyncio.sleep(15)
     isolated = next(member for member in cluster.nodes if member is not job.members[0])
     cluster.split([isolated], [member for member in cluster.nodes if member is not isolated])
@@ -384,11 +388,11 @@ async def test_old_and_new_members_report_the_next_period_whatever_happens_to_th
 ) -> None:
     seed, *workers = cluster.nodes
     job = Job(cluster.kill if does_crash else fail).add_to(*workers)
-    observers = [seed]
+    observers, interval = [seed], timedelta(seconds=LONG_SECONDS)
     for _ in range(4):
         observers.append(await cluster.start_node())
         await asyncio.sleep(25)
-        assert {observer.jobs()[0].next_run_at for observer in observers} == {job.runs[0].period + timedelta(days=1)}
+        assert {observer.jobs()[0].next_run_at for observer in observers} == {job.runs[0].period + interval}
     assert len(job.runs) == 3
 
 
@@ -400,7 +404,7 @@ async def test_job_that_is_stuck_on_its_only_candidate_is_reported_as_overdue(cl
         await asyncio.sleep(60)
 
     member, observer = cluster.nodes
-    Job(ignore_timeout, interval_seconds=DAY, timeout_seconds=3).add_to(member)
+    Job(ignore_timeout, timeout_seconds=3).add_to(member)
     await asyncio.sleep(30)
     (report,) = observer.jobs()
     assert (report.outcome, report.leader, report.overdue_seconds > 20) == ("timed_out", None, True)
@@ -451,6 +455,97 @@ async def test_job_stays_overdue_when_its_last_candidate_is_no_longer_known(clus
     assert observer.metrics.value("gossiper_job_overdue_seconds", role="job") > 20
 
 
+@cluster_of(2)
+@pytest.mark.parametrize(("settings", "outcome"), [({}, "succeeded"), ({"retries": 2}, "abandoned")])
+async def test_monthly_job_outlasts_an_outage_unless_its_retries_are_limited(
+    cluster: Members, settings: dict[str, Any], outcome: str
+) -> None:
+    job = Job(fail, cron="0 8 15 * *", **settings).add_to(*cluster.nodes)
+    await asyncio.sleep(90)
+    job.behavior = None
+    await asyncio.sleep(110)
+    assert {member.jobs()[0].outcome for member in cluster.nodes} == {outcome}
+
+
+@cluster_of(2)
+@pytest.mark.parametrize("method", ["stop", "leave"])
+async def test_orderly_stops_use_up_no_retry(cluster: Members, method: str) -> None:
+    seed = cluster.nodes[0]
+    job = Job(lambda _: asyncio.sleep(30), retries=0).add_to(cluster.nodes[1])
+    for _ in range(4):
+        await asyncio.sleep(3)
+        job.add_to(await cluster.start_node())
+        await getattr(job.members[-1], method)()
+    await asyncio.sleep(35)
+    assert ([run.attempt for run in job.runs], seed.jobs()[0].outcome) == ([1, 2, 3, 4, 5], "succeeded")
+
+
+@cluster_of(1)
+async def test_replacing_the_leader_does_not_move_the_retry_of_a_long_run(cluster: Members) -> None:
+    member = await cluster.start_node()
+    job = Job(lambda _: asyncio.sleep(DAY), timeout_seconds=40).add_to(member)
+    await asyncio.sleep(95)
+    for _ in range(3):
+        await cluster.stop(member)
+        job.add_to(member := await cluster.start_node())
+        await asyncio.sleep(20)
+    assert job.gaps == pytest.approx([40 + 10, 40 + 60], abs=0.1)
+
+
+async def split_in_half(cluster: Members, leader: AsyncGossiper, seconds: float) -> None:
+    members = sorted(cluster.nodes, key=lambda member: member is not leader)
+    cluster.split(members[: len(members) // 2], members[len(members) // 2 :])
+    await asyncio.sleep(seconds)
+    cluster.network.heal_all()
+
+
+@cluster_of(0)
+@pytest.mark.parametrize("seconds", [8, 12, 25])
+@pytest.mark.parametrize("size", [2, 4])
+async def test_run_survives_partitions_into_equal_sides(cluster: Members, size: int, seconds: int) -> None:
+    members = [await cluster.start_node() for _ in range(size)]
+    job = Job(lambda _: asyncio.sleep(DAY)).add_to(*members)
+    await asyncio.sleep(15)
+    for _ in range(3):
+        await split_in_half(cluster, job.members[0], seconds)
+        await asyncio.sleep(30)
+        assert [run for run in job.runs if run.is_active] == job.runs[:1]
+        for (report,) in (member.jobs() for member in members):
+            assert (report.outcome, report.leader and report.leader.token) == ("running", job.runs[0].token)
+
+
+@cluster_of(2)
+@pytest.mark.parametrize("does_report", [True, False])
+async def test_older_tenure_recovers_if_the_store_has_seen_the_newer_token(cluster: Members, does_report: bool) -> None:
+    async def write_at_start_and_end(member: AsyncGossiper) -> None:
+        token = job.runs[-1].token
+        await asyncio.sleep(60)
+        stored_token = max(run.token for run in job.runs)
+        if stored_token > token:
+            if does_report:
+                member.report_higher_token("job", stored_token)
+            await fail(member)
+
+    job = Job(write_at_start_and_end).add_to(*cluster.nodes)
+    await asyncio.sleep(15)
+    await split_in_half(cluster, job.members[0], 25)
+    await cluster.wait_until(lambda: job.finished_count > 0, timeout_seconds=300)
+    assert len(job.runs) == (3 if does_report else 4)
+
+
+@cluster_of(0)
+@pytest.mark.parametrize("schedule", [{"interval_seconds": 300}, {"cron": "*/5 * * * *"}])
+async def test_worker_without_any_record_waits_for_the_next_period_and_logs_that(
+    cluster: Members, schedule: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    await asyncio.sleep(61)
+    job = Job(**schedule).add_to(await cluster.start_node())
+    await asyncio.sleep(250)
+    assert [f"{run.period:%H:%M}" for run in job.runs] == ["08:05"]
+    (record,) = (record for record in caplog.records if "T08:00:00" in record.message)
+    assert (record.levelname, "T08:05:00" in record.message) == ("WARNING", True)
+
+
 # -- real threads and files --------------------------------------------------------------------------------------------
 
 
@@ -464,7 +559,7 @@ async def test_job_that_blocks_the_event_loop_keeps_its_role() -> None:
     reasons: list[str] = []
     settings: dict[str, Any] = {"listen": "127.0.0.1:0", "interval_seconds": 0.1, "acceptable_pause_seconds": 1}
     async with AsyncGossiper("blocked", **settings) as member, asyncio.timeout(60):
-        job = Job(block).add_to(member)
+        job = Job(block, interval_seconds=compute_long_interval()).add_to(member)
         while member.jobs()[0].outcome in {"", "running"}:
             await asyncio.sleep(0.05)
         assert (member.jobs()[0].outcome, len(job.runs)) == ("succeeded", 1)
@@ -518,11 +613,12 @@ def test_user_directory_remembers_a_run(
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     runs: list[Run] = []
+    interval_seconds = compute_long_interval()
     for _ in range(2):
         with reserve_port() as reserved:
             listen = f"127.0.0.1:{reserved.getsockname()[1]}"
         with Gossiper(GossipConfig.local(cluster_name="a/b", listen=listen)) as member:
-            member.run_periodically("job", runs.append, interval_seconds=365 * DAY)
+            member.run_periodically("job", runs.append, interval_seconds=interval_seconds)
             eventually(lambda: member.leader("job") and member.jobs()[0].outcome == "succeeded")
         if is_corrupt:
             (path,) = tmp_path.glob("gossiper/*.jobs")

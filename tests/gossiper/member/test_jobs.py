@@ -12,6 +12,7 @@ from queue import SimpleQueue
 from typing import Any
 
 import pytest
+from job_periods import LONG_SECONDS
 from members import Members, cluster_of
 
 from gossiper import (
@@ -68,7 +69,7 @@ async def test_stop_lets_a_run_finish_before_the_successor_takes_over(cluster: M
         steps.append("finished")
 
     for member in cluster.nodes:
-        member.run_periodically("job", run, interval_seconds=86_400)
+        member.run_periodically("job", run, interval_seconds=LONG_SECONDS)
     await cluster.wait_until(lambda: bool(steps))
     await cluster.stop(get_leader(cluster))
     await asyncio.sleep(10)
@@ -207,7 +208,7 @@ async def test_job_that_handles_the_failure_of_its_task_group_is_not_repeated(cl
         with pytest.raises(ExceptionGroup):
             await fail_in_task_group()
 
-    member.run_periodically("job", work, interval_seconds=86_400)
+    member.run_periodically("job", work, interval_seconds=LONG_SECONDS)
     await asyncio.sleep(100)
     assert (attempts, member.jobs()[0].outcome) == ([1], "succeeded")
 
@@ -318,7 +319,7 @@ async def test_run_is_remembered_across_restarts_at_the_same_address(cluster: Me
         identity = {} if keeps_identity else {"data_dir": None, "host_id": None}
         member = await cluster.start_node("10.0.0.9:7000", **identity)
         if has_job:
-            member.run_periodically("job", run, interval_seconds=86_400)
+            member.run_periodically("job", run, interval_seconds=LONG_SECONDS)
         await asyncio.sleep(5)
         assert len(runs) == 1, number
         await cluster.stop(member)
@@ -356,7 +357,7 @@ async def test_run_that_stops_its_member_has_not_succeeded(cluster: Members, *, 
         completed_attempts.append(run.attempt)
 
     for member in cluster.nodes:
-        member.run_periodically("job", partial(work, member), interval_seconds=365 * 86_400)
+        member.run_periodically("job", partial(work, member), interval_seconds=LONG_SECONDS)
     await asyncio.sleep(60)
     assert completed_attempts == [2]
 
@@ -371,7 +372,7 @@ async def test_run_times_out_while_its_member_stops(cluster: Members) -> None:
         await asyncio.sleep(grace_seconds / 2)
         completed_runs.append(run)
 
-    member.run_periodically("job", work, interval_seconds=86_400, timeout_seconds=grace_seconds / 4)
+    member.run_periodically("job", work, interval_seconds=LONG_SECONDS, timeout_seconds=grace_seconds / 4)
     await has_started.wait()
     await member.stop()
     assert completed_runs == []

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from job_periods import LONG_SECONDS
 from members import Members, cluster_of
 
 from gossiper import Run
@@ -48,13 +49,14 @@ async def test_only_seed_that_restarts_repeats_no_run(cluster: Members, seeds: s
 
     seed = await cluster.start_node("127.0.0.2:7000", **settings)
     leader = await cluster.start_node("127.0.0.9:7000", **settings)
-    leader.run_periodically("job", work, interval_seconds=365 * 86_400)
+    leader.run_periodically("job", work, interval_seconds=LONG_SECONDS)
     for _ in range(5):
         await asyncio.sleep(10.2)
+        assert not seed.metrics.value("gossiper_leadership_claims_total")
         await cluster.stop(seed)
         await asyncio.sleep(10)
         seed = await cluster.start_node(seed.endpoint, **settings)
-        seed.run_periodically("job", work, interval_seconds=365 * 86_400)
+        seed.run_periodically("job", work, interval_seconds=LONG_SECONDS)
     assert len(runs) == 1
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from job_periods import LONG_SECONDS
 from members import Members, cluster_of
 
 #: The members that run throughout. Only the first is a seed.
@@ -69,11 +70,12 @@ async def test_stopped_seed_that_restarts_alone_is_found_before_it_leads(cluster
         seed = await cluster.start_node(SEED, seeds=(name,))
         for host in (3, 4):
             member = await cluster.start_node(f"127.0.0.{host}:7000", seeds=(name,))
-            member.run_periodically("job", work, interval_seconds=365 * 86_400)
+            member.run_periodically("job", work, interval_seconds=LONG_SECONDS)
         for _ in range(5):
             await asyncio.sleep(20.2)
+            assert not seed.metrics.value("gossiper_leadership_claims_total")
             await cluster.stop(seed)
             await asyncio.sleep(20)
             seed = await cluster.start_node(SEED, seeds=(name,))
-            seed.run_periodically("job", work, interval_seconds=365 * 86_400)
+            seed.run_periodically("job", work, interval_seconds=LONG_SECONDS)
     assert len(runs) == 1

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 from commands import run_nodetool, serve_admin
+from job_periods import compute_long_interval
 
 from gossiper import AsyncGossiper, Run
 from gossiper.admin import GossipAdmin
@@ -18,7 +19,6 @@ from gossiper.metrics import TEXTS
 from gossiper.testing import MemoryCluster
 
 RULES_PATH = Path(__file__).parents[3] / "docs" / "monitoring" / "alerts.yml"
-YEAR_SECONDS = 365 * 86_400
 
 
 async def succeed(_: Run) -> None:
@@ -36,8 +36,8 @@ async def observer() -> AsyncIterator[AsyncGossiper]:
     async with MemoryCluster(interval_seconds=0.1, acceptable_pause_seconds=60) as cluster:
         observer, worker = await cluster.start_node(), await cluster.start_node()
         candidate = await cluster.start_node(metadata={"role": "vacant"})
-        worker.run_periodically("broken", fail, interval_seconds=YEAR_SECONDS)
-        worker.run_periodically("healthy", succeed, interval_seconds=YEAR_SECONDS)
+        worker.run_periodically("broken", fail, interval_seconds=compute_long_interval())
+        worker.run_periodically("healthy", succeed, interval_seconds=compute_long_interval())
         await cluster.wait_until(lambda: observer.leader("vacant") is not None)
         await cluster.stop(candidate)
         expected = [("failed", True), ("succeeded", True), ("", False)]

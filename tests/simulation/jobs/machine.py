@@ -70,13 +70,18 @@ class JobMachine(Machine):
             try:
                 await self._work(process)
                 has_succeeded = process.alive
+            except RuntimeError:
+                attempt.has_raised = run.is_active
+                raise
             finally:
                 runs.finish(attempt, has_succeeded=has_succeeded)
             loop.call_later(_SAVE_SECONDS, expect_on_disk, attempt.period)
 
         gossiper.on_event(observe)
         plan = runs.plan
-        gossiper.run_periodically(ROLE, job, interval_seconds=plan.period_seconds, timeout_seconds=plan.timeout_seconds)
+        gossiper.run_periodically(
+            ROLE, job, interval_seconds=plan.period_seconds, timeout_seconds=plan.timeout_seconds, retries=plan.retries
+        )
         runs.metrics.append(gossiper.metrics)
         return gossiper
 

@@ -3,14 +3,15 @@
 These invariants hold under any fault:
 
 1. The job never overlaps with itself in one process.
-2. A period is aligned to the schedule, and its attempts are numbered from 1 to 3.
+2. A period is aligned to the schedule, and its attempts are numbered from 1.
 3. A machine that keeps its disk never starts the same attempt twice.
 4. A member never starts a period after it could know that this or a later one has succeeded.
 
 These hold among all members of a connected cluster, and otherwise within each process:
 
 5. A period that has succeeded is not started again.
-6. The attempts of a period have rising numbers, and start after growing delays.
+6. The attempts of a period have rising numbers.
+7. A retry waits for the delay that follows the end of a failed attempt, and no period has more retries than allowed.
 
 During deployments, which involve no fault, two members never lead at the same time.
 """
@@ -26,13 +27,17 @@ from typing import Final
 
 from gossiper import Leader, Run
 from peerkit.metrics import Metrics
-from tests.simulation.jobs.plan import Family, Plan
+from tests.simulation.jobs.plan import Failure, Family, Plan
 from tests.simulation.process import Process
 from tests.simulation.violation import Report, Violation
 
 ROLE: Final = "report"
-#: The documented delay before each attempt of a period.
-RETRY_SECONDS: Final = {1: 0.0, 2: 10.0, 3: 60.0}
+#: The documented delays before the first retries of a period.
+RETRY_SECONDS: Final = (10.0, 60.0, 120.0)
+#: The largest difference between two clocks without a fault. A retry on another member may be this much earlier.
+_SKEW_SECONDS_MAX: Final = 0.8
+#: How late a retry may be in a connected cluster, even if its leader has changed.
+_LATE_SECONDS_MAX: Final = 5.0
 
 
 @dataclass(eq=False, slots=True)
@@ -47,6 +52,7 @@ class Attempt:
     started_at: float
     ended_at: float = math.inf
     has_succeeded: bool = False
+    has_raised: bool = False
 
     def __str__(self) -> str:
         return f"attempt {self.number} of period {self.period} on {self.endpoint}"
@@ -96,7 +102,7 @@ class Runs:
         attempt = Attempt(endpoint, process, run.token, round(run.period.timestamp()), run.attempt, now)
         self.log(f"{attempt} starts with token {run.token}")
         self._counts["runs started"] += 1
-        if attempt.period % self.plan.period_seconds or attempt.number not in RETRY_SECONDS:
+        if attempt.period % self.plan.period_seconds or attempt.number < 1:
             self._report(Violation("invalid_run", str(attempt)))
         if (attempt.period, attempt.number) in disk.attempts:
             self._report(Violation("attempt_repeated", f"{attempt} has already started on this machine"))
@@ -105,6 +111,7 @@ class Runs:
             self._report(Violation("known_success_repeated", f"{attempt} starts although {known} has succeeded"))
         for earlier in self.history:
             self._compare(earlier, attempt)
+        self._check_retry(attempt)
         self.history.append(attempt)
         return attempt
 
@@ -115,13 +122,35 @@ class Runs:
         is_connected = self.plan.family in (Family.DEPLOYMENTS, Family.FAILURES)
         if earlier.period != attempt.period or not (is_same_process or is_connected):
             return
-        seconds = attempt.started_at - earlier.started_at
         if earlier.has_succeeded:
             self._report(Violation("success_repeated", f"{attempt} starts after the success of {earlier}"))
         elif attempt.number <= earlier.number:
             self._report(Violation("attempt_repeated", f"{attempt} starts after {earlier}"))
-        elif seconds < RETRY_SECONDS.get(attempt.number, 0.0):
-            self._report(Violation("early_retry", f"{attempt} starts {seconds:.3f} s after {earlier}"))
+
+    def _check_retry(self, attempt: Attempt) -> None:
+        earlier = [each for each in self.history if each.period == attempt.period]
+        if not earlier:
+            return
+        last = earlier[-1]
+        is_same_process = last.process is attempt.process
+        if self.plan.family is Family.FAILURES:
+            failure_count = len(earlier)
+        elif last.has_raised and is_same_process and attempt.number == last.number + 1:
+            failure_count = 1  # Under other faults, the member may not know of the other failures.
+        else:
+            return
+        if failure_count > self.plan.retries:
+            self._report(Violation("too_many_retries", str(attempt)))
+            return
+        # A function that is stuck returns long after its attempt has ended.
+        ended_at = min(last.ended_at, last.started_at + (self.plan.timeout_seconds or math.inf))
+        if self.plan.failure is Failure.CRASH:
+            ended_at = last.started_at
+        excess_seconds = attempt.started_at - ended_at - RETRY_SECONDS[failure_count - 1]
+        if excess_seconds < (-0.001 if is_same_process else -_SKEW_SECONDS_MAX):
+            self._report(Violation("early_retry", f"{attempt} starts {-excess_seconds:.3f} s early"))
+        if self.plan.family is Family.FAILURES and last.has_raised and excess_seconds > _LATE_SECONDS_MAX:
+            self._report(Violation("late_retry", f"{attempt} starts {excess_seconds:.3f} s late"))
 
     def finish(self, attempt: Attempt, *, has_succeeded: bool) -> None:
         """Record that the function has returned, raised an exception or been cancelled."""

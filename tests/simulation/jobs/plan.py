@@ -7,7 +7,8 @@ from enum import Enum, auto
 from random import Random
 from typing import Final
 
-DAY_SECONDS: Final = 86_400
+#: A period that begins with the simulation, and outlasts it.
+LONG_SECONDS: Final = 100_000
 
 
 class Family(Enum):
@@ -48,6 +49,7 @@ class Plan:
     failure: Failure | None = None
     fails_everywhere: bool = False
     """Whether the job fails on every machine, or only on the first one that runs it."""
+    retries: int = 10
 
 
 def draw_plan(seed: int, rng: Random) -> Plan:
@@ -57,15 +59,18 @@ def draw_plan(seed: int, rng: Random) -> Plan:
         case Family.FOLLOWERS:
             period_seconds = rng.choice([4, 8])
             work_seconds = rng.choice([0.1, period_seconds - 1.5])
-            return Plan(family, rng.choices([3, 4, 5, 7], [28, 4, 7, 1])[0], period_seconds, work_seconds)
+            return Plan(family, rng.choices([2, 3, 4, 5, 7], [12, 28, 4, 7, 1])[0], period_seconds, work_seconds)
         case Family.DEPLOYMENTS:
-            period_seconds = rng.choice([4, 15, DAY_SECONDS])
-            return Plan(family, rng.choice([1, 2, 2, 3, 3]), period_seconds, rng.choice([0.05, 1.0, 3.0]))
+            # Nothing fails in a deployment, so it must not need a retry.
+            period_seconds = rng.choice([4, 15, LONG_SECONDS])
+            work_seconds = rng.choice([0.05, 1.0, 3.0, 20.0] if period_seconds == LONG_SECONDS else [0.05, 1.0, 3.0])
+            return Plan(family, rng.choice([1, 2, 2, 3, 3]), period_seconds, work_seconds, retries=0)
         case Family.FAILURES:
             fails_everywhere = rng.random() < 0.5
-            period_seconds = DAY_SECONDS if fails_everywhere else rng.choice([5, DAY_SECONDS])
+            period_seconds = LONG_SECONDS if fails_everywhere else rng.choice([5, LONG_SECONDS])
             nodes = rng.choice([1, 2, 2, 3] if fails_everywhere else [2, 2, 3])
-            return Plan(family, nodes, period_seconds, 0.5, 2.0, rng.choice(list(Failure)), fails_everywhere)
+            retries = rng.randint(0, 3) if fails_everywhere else 2
+            return Plan(family, nodes, period_seconds, 0.5, 2.0, rng.choice(list(Failure)), fails_everywhere, retries)
         case Family.LEADER_LOSS:
             return Plan(family, rng.choices([3, 4, 5], [8, 1, 1])[0], rng.choice([2, 5]), rng.choice([0.05, 1.0]))
         case Family.MIXED:

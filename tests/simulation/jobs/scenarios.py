@@ -11,7 +11,7 @@ from typing import Final
 from tests.simulation.faults import FAULTS, heal, inject_faults
 from tests.simulation.jobs.machine import JobMachine
 from tests.simulation.jobs.oracle import RETRY_SECONDS, ROLE, Runs
-from tests.simulation.jobs.plan import DAY_SECONDS, Family
+from tests.simulation.jobs.plan import LONG_SECONDS, Failure, Family
 from tests.simulation.violation import Violation
 from tests.simulation.world import World
 
@@ -26,7 +26,7 @@ _LONE_DETECTION_SECONDS_MAX: Final = 60.0
 #: The time within which a healed cluster completes a run. It includes the longest probation and retry delay.
 _RECOVERY_SECONDS_MAX: Final = 200.0
 #: The time within which a period has had all of its attempts.
-_ATTEMPTS_SECONDS_MAX: Final = sum(RETRY_SECONDS.values()) + 3 * _DETECTION_SECONDS_MAX
+_ATTEMPTS_SECONDS_MAX: Final = sum(RETRY_SECONDS) + 3 * _DETECTION_SECONDS_MAX
 #: How long the members of a new cluster have known each other before the first fault.
 _SETTLE_SECONDS: Final = 3.0
 #: How long followers are disturbed. The last outage may last longer.
@@ -86,7 +86,7 @@ async def _wait_for_leader(world: World) -> JobMachine:
 
 async def _wait_for_recovery(world: World, runs: Runs) -> None:
     """Wait until the members agree on a leader, and the job has completed a run that was still due."""
-    since = 0.0 if runs.plan.period_seconds == DAY_SECONDS else _get_time()
+    since = 0.0 if runs.plan.period_seconds == LONG_SECONDS else _get_time()
     await _wait_for_leader(world)
     await _wait_until(lambda: runs.list_successes(since), _RECOVERY_SECONDS_MAX, "no_recovery")
 
@@ -134,7 +134,7 @@ async def _hold_outage(world: World, kind: str, machines: list[JobMachine]) -> A
 
 
 async def _disturb_followers(world: World, runs: Runs, rng: Random) -> None:
-    """Disturb a minority of followers again and again. The leader must remain, and complete each period once."""
+    """Disturb a minority of followers, or the only one. The leader must remain, and complete each period once."""
     await asyncio.sleep(_SETTLE_SECONDS)
     leader, since = await _wait_for_leader(world), _get_time()
     token, bystanders = leader.token, {machine.endpoint for machine in world.machines}
@@ -145,12 +145,16 @@ async def _disturb_followers(world: World, runs: Runs, rng: Random) -> None:
             await world.revive(world.add_machine())
             await asyncio.sleep(_SETTLE_SECONDS)  # Victims that do not know the newcomer yet may count as half.
         followers = [machine for machine in _list_machines(world) if machine is not leader]
-        victims = rng.sample(followers, rng.randint(1, len(followers) // 2))
+        victims = rng.sample(followers, rng.randint(1, max(1, len(followers) // 2)))
         kind = rng.choice([*["isolate"] * 4, "firewall", "deafen", "mute", "pause", "kill", "power failure", "stop"])
         seconds = rng.uniform(GRACE_SECONDS, GRACE_SECONDS + 20) if rng.random() < 0.1 else rng.uniform(1.0, 18.0)
         bystanders -= {victim.endpoint for victim in victims}
         # These members cannot distinguish their situation from the loss of all others.
-        if kind == "firewall" or (seconds >= GRACE_SECONDS and kind in ("isolate", "deafen", "mute")):
+        if (
+            kind == "firewall"
+            or len(followers) == 1
+            or (seconds >= GRACE_SECONDS and kind in ("isolate", "deafen", "mute"))
+        ):
             may_lead |= {victim.endpoint for victim in victims}
         if kind in ("kill", "stop"):
             # Members that exit do not count, so earlier victims that still suspect the leader could count as half.
@@ -158,7 +162,7 @@ async def _disturb_followers(world: World, runs: Runs, rng: Random) -> None:
             await _wait_for_leader(world)
         await _disturb(world, kind, victims, seconds)
         await asyncio.sleep(rng.choice([0.5, 2.0, 5.0]))
-        # The next fault could make the sides of two leaders equal, and the higher token would then rightly win.
+        # The next fault could change the sides of two leaders before they have met.
         if any(victim.endpoint in may_lead for victim in victims):
             await asyncio.sleep(_SETTLE_SECONDS)
     await _wait_for_recovery(world, runs)
@@ -170,7 +174,9 @@ async def _disturb_followers(world: World, runs: Runs, rng: Random) -> None:
             raise Violation("follower_ran", f"{attempt} started beside the leader {leader.endpoint}")
         if attempt.token == token and attempt.ended_at <= _get_time() and not attempt.has_succeeded:
             raise Violation("run_interrupted", str(attempt))
-    if missed := runs.list_missed_periods():
+    if runs.plan.nodes == 2:  # A leader starts no run while its only peer is silent and not yet marked down.
+        runs.check_missed_periods_are_counted()
+    elif missed := runs.list_missed_periods():
         raise Violation("period_missed", f"no run has succeeded for {missed}")
 
 
@@ -186,9 +192,24 @@ async def _deploy(world: World, runs: Runs, rng: Random) -> None:
         world.log(operation.__name__.strip("_"))
         await operation(world, rng)
     await _wait_for_recovery(world, runs)
-    if runs.plan.period_seconds == DAY_SECONDS:
-        await asyncio.sleep(RETRY_SECONDS[2] + _SETTLE_SECONDS)  # A repetition would be a retry.
+    if runs.plan.period_seconds == LONG_SECONDS:
+        await asyncio.sleep(RETRY_SECONDS[0] + _SETTLE_SECONDS)  # A repetition would be a retry.
+        await _lose_all_records(world)
     runs.check_missed_periods_are_counted()
+
+
+async def _lose_all_records(world: World) -> None:
+    """Replace the cluster by a member with an empty disk, once the period is over a minute old."""
+    machines = _list_machines(world)
+    _announce(world, "lose all records", machines)
+    await asyncio.gather(*(machine.stop() for machine in machines))
+    world.retired.update(machines)
+    await asyncio.sleep(60.0)
+    successor = world.add_machine()
+    successor.settings["seeds"] = (successor.endpoint,)
+    await world.revive(successor)
+    await _wait_for_leader(world)
+    await asyncio.sleep(_SETTLE_SECONDS)
 
 
 async def _wait_for_critical_moment(runs: Runs, rng: Random) -> None:
@@ -259,7 +280,7 @@ async def _fail(world: World, runs: Runs, rng: Random) -> None:
             await _disturb(world, "kill", machines, rng.choice([0.1, 1.0, 8.0]))
 
     def is_abandoned() -> bool:
-        members = [machine.member for machine in world.machines]
+        members = [machine.member for machine in _list_machines(world)]
         return all(
             each and [(job.role, job.outcome) for job in each.jobs()] == [(ROLE, "abandoned")] for each in members
         )
@@ -267,19 +288,30 @@ async def _fail(world: World, runs: Runs, rng: Random) -> None:
     async with asyncio.TaskGroup() as group:
         supervisor = group.create_task(supervise(), name="supervisor")
         if runs.plan.fails_everywhere:
-            await _wait_until(
-                lambda: len(runs.history) == len(RETRY_SECONDS), _ATTEMPTS_SECONDS_MAX, "too_few_attempts"
-            )
+            await _wait_for_all_attempts(world, runs, rng)
             await _wait_until(is_abandoned, _DETECTION_SECONDS_MAX, "not_abandoned")
             await asyncio.sleep(_SETTLE_SECONDS)
             if (count := runs.count_periods("abandoned")) != 1:
                 raise Violation("abandonment_miscounted", f"one period was counted {count} times")
         else:
             await _wait_until(runs.list_successes, _ATTEMPTS_SECONDS_MAX, "role_not_passed_on")
-            if len(runs.history) > len(RETRY_SECONDS):
+            if len(runs.history) > 3:
                 raise Violation("role_not_passed_on", f"the first success was start number {len(runs.history)}")
             runs.check_missed_periods_are_counted()
         supervisor.cancel()
+
+
+async def _wait_for_all_attempts(world: World, runs: Runs, rng: Random) -> None:
+    count = 1 + runs.plan.retries
+    if runs.plan.failure is Failure.CRASH:
+        count = min(count, 3)
+    elif count > 2:
+        # A deployment during the second delay must neither move the retry nor change the number of attempts.
+        await _wait_until(lambda: len(runs.history) == 2, _ATTEMPTS_SECONDS_MAX, "too_few_attempts")
+        await asyncio.sleep(20.0)
+        world.counts["deployments during a delay"] += 1
+        await rng.choice([_reload, _roll])(world, rng)
+    await _wait_until(lambda: len(runs.history) == count, _ATTEMPTS_SECONDS_MAX, "too_few_attempts")
 
 
 # -- loss of the leader ------------------------------------------------------------------------------------------------

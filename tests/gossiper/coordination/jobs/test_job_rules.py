@@ -47,7 +47,10 @@ PERIODIC = IntervalSchedule(PERIOD_MS)
 def build_record(outcome: int, period: int = 0, **fields: int) -> RunRecord:
     """Return the first attempt of an earlier leader, ``period`` periods from now."""
     start_ms = NOW_MS + period * PERIOD_MS
-    return RunRecord(start_ms, 1, 0, outcome, 5, start_ms + PERIOD_MS, start_ms, start_ms - 7, 0)._replace(**fields)
+    record = RunRecord(start_ms, 1, 0, outcome, 5, start_ms + PERIOD_MS, start_ms, start_ms - 7, 0)
+    if outcome > Outcome.RUNNING:
+        record = record._replace(ended_ms=start_ms, spent_count=1)
+    return record._replace(**fields)
 
 
 class Worker(Candidate):
@@ -91,7 +94,8 @@ def test_run_is_saved_and_published_before_it_starts(size: int, poll_ms: int) ->
     assert node.list_effects(StartRun) == [StartRun(ROLE, node.token, NOW_MS, 1)]
     node.finish(Outcome.SUCCEEDED)
     ended_ms = node.engine.state.now.wall_ms
-    assert node.published == node.disk == {ROLE: record._replace(outcome=Outcome.SUCCEEDED, owed_ms=ended_ms)}
+    record = record._replace(outcome=Outcome.SUCCEEDED, owed_ms=ended_ms, ended_ms=ended_ms, spent_count=1)
+    assert node.published == node.disk == {ROLE: record}
     writes = (node.list_effects(SaveRecords), node.table.local.states_version)
     node.run(3)
     assert (node.list_effects(SaveRecords), node.table.local.states_version) == writes
@@ -150,14 +154,17 @@ def test_call_without_a_schedule_costs_only_the_period_in_which_it_started(offse
     )
     node.lead().wait_for_run()
     assert [run.period_ms for run in node.list_effects(StartRun)] == [NOW_MS + PERIOD_MS]
-    assert node.count_warnings("22:13:20+00:00, because it has already started") == 1
+    assert node.count_warnings("period of 2023-11-14T22:13:20") == 1
 
 
-@pytest.mark.parametrize(("schedule", "seconds"), [(PERIODIC, 5), (CronSchedule("0 3 * * *", UTC), 10)])
-def test_only_a_changed_schedule_restarts_the_wait_of_a_retry(schedule: Schedule, seconds: int) -> None:
-    node = Worker(saved_runs={ROLE: build_record(Outcome.FAILED)})
+@pytest.mark.parametrize("schedule", [PERIODIC, CronSchedule("0 3 * * *", UTC)])
+@pytest.mark.parametrize(("ahead_ms", "seconds"), [(0, 5.3), (3_600_000, 5.3), (-2000, 3.3), (-3_600_000, 0)])
+def test_new_leader_continues_the_delay_whatever_its_schedule_and_the_clock_of_the_old_one(
+    schedule: Schedule, ahead_ms: int, seconds: float
+) -> None:
+    node = Worker(saved_runs={ROLE: build_record(Outcome.FAILED, ended_ms=NOW_MS + ahead_ms)})
     node.run(4)
-    assert node.lead(schedule).wait_for_run() == pytest.approx(seconds, abs=1)
+    assert node.lead(schedule).wait_for_run() == seconds
     assert (node.record.period_ms, node.record.attempt) == (NOW_MS, 2)
 
 
@@ -305,9 +312,9 @@ def test_leader_that_was_paused_exchanges_digests_before_it_runs() -> None:
     ("last", "seconds", "attempt"),
     [
         (build_record(Outcome.SUCCEEDED), math.inf, 1),
-        (build_record(Outcome.FAILED), 10, 2),
-        (build_record(Outcome.FAILED, token=TOKEN_MAX), 10, 2),
-        (build_record(Outcome.FAILED, attempt=2), 60, 3),
+        (build_record(Outcome.FAILED), 9.3, 2),
+        (build_record(Outcome.FAILED, token=TOKEN_MAX), 9.3, 2),
+        (build_record(Outcome.FAILED, attempt=2, spent_count=2), 59.3, 3),
         (build_record(Outcome.SUCCEEDED, -1), 0, 1),
     ],
 )
@@ -323,7 +330,11 @@ def test_attempt_of_a_worker_that_shares_the_file_is_not_repeated(
     ("last", "seconds", "fields"),
     [
         (build_record(Outcome.RUNNING), 10, {"attempt": 2, "crash_count": 1, "owed_ms": NOW_MS - 7}),
-        (build_record(Outcome.RUNNING, attempt=3), math.inf, {"outcome": Outcome.ABANDONED}),
+        (build_record(Outcome.RUNNING, attempt=3, lost_count=2), math.inf, {"outcome": Outcome.ABANDONED}),
+        (build_record(Outcome.RUNNING, attempt=11, spent_count=10), math.inf, {"outcome": Outcome.ABANDONED}),
+        (build_record(Outcome.RUNNING, attempt=6, spent_count=5), math.inf, {"outcome": Outcome.LOST}),
+        (build_record(Outcome.FAILED, attempt=7, lost_count=1), 9.3, {"attempt": 8, "lost_count": 1}),
+        (build_record(Outcome.ABANDONED, -1, lost_count=3), 0, {"spent_count": 0, "lost_count": 0}),
         (build_record(Outcome.RUNNING, -1), 0, {"attempt": 1, "owed_ms": NOW_MS - PERIOD_MS - 7}),
         (build_record(Outcome.RUNNING, -1, crash_count=1), 0, {"crash_count": 2}),
         (build_record(Outcome.RUNNING, -1, crash_count=2), 10, {"crash_count": 3}),
@@ -331,7 +342,7 @@ def test_attempt_of_a_worker_that_shares_the_file_is_not_repeated(
         (build_record(Outcome.RUNNING, crash_count=3), 60, {"attempt": 2}),
         (build_record(Outcome.SUCCEEDED, -1, crash_count=4), 0, {"owed_ms": NOW_MS}),
         (build_record(Outcome.FAILED, 1), math.inf, {"token": 5}),
-        (build_record(Outcome.FAILED, token=TOKEN_MAX, started_ms=NOW_MS + 2000), 0, {"attempt": 2}),
+        (build_record(Outcome.INTERRUPTED), 0, {"attempt": 2}),
         (build_record(Outcome.FAILED, started_ms=NOW_MS + 2000), 9.3, {"attempt": 2}),
         # The schedule has changed.
         (build_record(Outcome.FAILED, period_ms=NOW_MS + 9, next_ms=0, attempt=5), math.inf, {"attempt": 0}),
@@ -366,10 +377,12 @@ def test_missed_periods_are_reported(outcome: Outcome, abandoned_count: int) -> 
     [
         (CronSchedule("13 22 * * *", UTC), 1, Outcome.RUNNING),
         (CronSchedule("12 22 * * *", UTC), 0, Outcome.SCHEDULED),
-        (IntervalSchedule(86_400_000), 1, Outcome.RUNNING),
+        (IntervalSchedule(86_400_000), 0, Outcome.SCHEDULED),
+        (IntervalSchedule(NOW_MS + 200 - 60_000), 1, Outcome.RUNNING),
+        (IntervalSchedule(NOW_MS + 200 - 60_001), 0, Outcome.SCHEDULED),
     ],
 )
-def test_only_a_new_cron_job_skips_a_period_that_began_long_ago(schedule: Schedule, attempt: int, outcome: int) -> None:
+def test_new_job_skips_a_period_that_began_long_ago(schedule: Schedule, attempt: int, outcome: int) -> None:
     node = Worker().lead(schedule)
     node.run(2)
     assert (len(node.list_effects(StartRun)), node.record.attempt, node.record.outcome) == (attempt, attempt, outcome)
@@ -387,13 +400,13 @@ def test_first_match_of_a_cron_job_does_not_depend_on_when_its_member_leads(
     node.handle(HealthChangeRequested(serving=True))
     node.run(2)
     assert len(node.list_effects(StartRun)) == run_count
-    assert node.count_warnings(f"22:{minute}:00") == 1 - run_count
+    assert node.count_warnings(f"14T22:{minute}:00") == 1 - run_count
 
 
 #: Each schedule, the start of its current period, and whether a new job runs for that period.
 SCHEDULES = [
     (PERIODIC, "22:13:20", True),
-    (IntervalSchedule(3_600_000), "22:00:00", True),
+    (IntervalSchedule(3_600_000), "22:00:00", False),
     (CronSchedule("13 22 * * *", UTC), "22:13:00", True),
     (CronSchedule("12 22 * * *", UTC), "22:12:00", False),
     (CronSchedule("0,5 * * * *", UTC), "22:05:00", False),
@@ -449,14 +462,39 @@ def test_stopping_member_starts_no_run() -> None:
 
 
 @pytest.mark.parametrize(("last", "outcome"), [(Outcome.FAILED, Outcome.ABANDONED), (Outcome.SUCCEEDED,) * 2])
-def test_period_gets_three_attempts(last: Outcome, outcome: Outcome) -> None:
-    node = Worker(saved_runs={ROLE: build_record(Outcome.SUCCEEDED, -1, crash_count=4)}).start()
-    for seconds in (10, 60):
+@pytest.mark.parametrize("retries", [0, 2, 10])
+def test_period_is_retried_with_growing_delays(retries: int, last: Outcome, outcome: Outcome) -> None:
+    node = Worker(saved_runs={ROLE: build_record(Outcome.SUCCEEDED, -1, crash_count=4)})
+    node.start(IntervalSchedule(1000 * PERIOD_MS, retries))
+    for seconds in (10, 60, 120, 300, 600, 1800, 3600, 3600, 3600, 3600)[:retries]:
         node.finish(Outcome.FAILED)
-        assert node.wait_for_run() == seconds
+        node.advance(seconds - 10)
+        assert node.wait_for_run() == 10
     node.finish(last)
-    assert (node.record.outcome, len(node.list_effects(Warn))) == (outcome, last is Outcome.FAILED)
-    assert node.get_metric("gossiper_job_runs_total") == 3
+    assert (node.record.outcome, node.count_warnings("the job")) == (outcome, last is Outcome.FAILED)
+    assert node.get_metric("gossiper_job_runs_total") == 1 + retries
+
+
+@pytest.mark.parametrize("step_seconds", [-30, 30])
+def test_step_of_the_clock_does_not_move_a_retry(step_seconds: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Worker().start()
+    node.run(40)
+    node.finish(Outcome.FAILED)
+    monkeypatch.setattr("scripted_peers.WALL", WALL + step_seconds)
+    assert node.wait_for_run() == 10
+
+
+def test_job_that_keeps_costing_its_member_the_role_is_not_repeated_for_ever() -> None:
+    node = Worker(2).start(IntervalSchedule(PERIOD_MS, retries=0))
+    node.learn_claim(A, Claim(node.token + 1, node.token + 1, 2))
+    assert node.record.outcome == Outcome.ABANDONED
+
+
+def test_exception_during_a_stop_uses_up_a_retry() -> None:
+    node = Worker().start(IntervalSchedule(PERIOD_MS, retries=0))
+    node.handle(JobsStopping())
+    node.finish(Outcome.FAILED)
+    assert node.record.outcome == Outcome.ABANDONED
 
 
 def test_job_without_a_schedule_is_restarted_until_it_returns() -> None:
@@ -517,6 +555,7 @@ def test_run_ends_with_its_tenure(event: NodeEvent, schedule: Schedule | None) -
     node.handle(event)
     assert (node.record.outcome, node.list_effects(EndRun)) == (Outcome.INTERRUPTED, [EndRun(ROLE)])
     assert node.count_warnings("interrupted") == (schedule is not None)
+    assert node.record.spent_count == 0
     node.finish(Outcome.SUCCEEDED)
 
 
@@ -658,7 +697,7 @@ def test_record_that_ends_first_gives_way() -> None:
     assert merge_records([{"ended": build_record(Outcome.SUCCEEDED, -2)}, records], NOW_MS) == records
 
 
-@pytest.mark.parametrize("field", ["outcome", "period_ms", "next_ms", "started_ms", "owed_ms"])
+@pytest.mark.parametrize("field", ["outcome", "period_ms", "next_ms", "started_ms", "owed_ms", "ended_ms"])
 def test_record_that_cannot_be_shown_is_ignored(field: str) -> None:
     limit = 7 if field == "outcome" else 222 * 10**12
     records = {str(excess): build_record(Outcome.FAILED)._replace(**{field: limit + excess}) for excess in (0, 1)}
