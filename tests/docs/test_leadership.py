@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import queue
 import sqlite3
-from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 from typing import Any
 
 import pytest
 from members import Members, cluster_of
-from pages import assert_output_matches, find_code_blocks, find_example
+from page_runner import Script, wait_for_output
+from pages import find_code_blocks, find_example
 
 from gossiper import AsyncGossiper, Gossiper, Run
 from gossiper_tools.kvstore.devcluster.children import reserve_port
@@ -33,22 +33,17 @@ def reports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return module
 
 
-def test_first_example_runs_the_job(monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., None]) -> None:
+def test_first_example_runs_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
     with reserve_port() as reserved:
         port = reserved.getsockname()[1]
     monkeypatch.setenv("GOSSIPER_LISTEN", f"127.0.0.1:{port}-{port + 19}")
     monkeypatch.setenv("GOSSIPER_INTERVAL_SECONDS", "0.1")
-    lines: list[str] = []
-
-    def press_ctrl_c(_: float) -> None:
-        eventually(lambda: len(lines) >= 2, "the job has run twice")
-        raise KeyboardInterrupt
-
-    source = find_code_blocks(PAGE)[0].replace("import time\n", "").replace("seconds=5", "seconds=1")
-    names = {"print": lambda *words, **_: lines.append(" ".join(map(str, words)) + "\n")}
-    exec(source, {**names, "time": SimpleNamespace(sleep=press_ctrl_c)})
+    script = Script(find_code_blocks(PAGE)[0].replace("seconds=5", "seconds=1"))
     (output,) = find_code_blocks(PAGE, "text")
-    assert_output_matches(output, "".join(lines[:2]))
+    try:
+        wait_for_output(f"{output}...", lambda: script.output)
+    finally:
+        script.stop()
 
 
 def test_tenure_example_follows_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:

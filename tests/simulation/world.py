@@ -154,14 +154,16 @@ class World:
         return error
 
     async def _watch(self, machine: Machine) -> None:
-        """Report a gossiper that stops by itself, which only a disk that fails before its join may cause."""
+        """Report a gossiper that stops by itself, which only a failed disk or a wrong clock may cause, before its join."""
         node, gossiper = machine.node, machine.member
         if gossiper is None:  # A fault has ended the node before this task began.
             return
         await gossiper.wait_stopped()
         if machine.node is not node:
             return
-        if not gossiper.has_joined and "cannot write" in str(gossiper.failure):
+        if not gossiper.has_joined and any(
+            cause in str(gossiper.failure) for cause in ("cannot write", "clock was wrong")
+        ):
             self.log(f"{machine.endpoint} failed to start: {gossiper.failure}")
             await machine.crash()
             await self.revive(machine)
