@@ -154,7 +154,7 @@ class World:
         return error
 
     async def _watch(self, machine: Machine) -> None:
-        """Report a gossiper that stops by itself, which only a failed disk or a wrong clock may cause, before its join."""
+        """Report a gossiper that stops by itself, unless its disk or its clock has kept it from joining."""
         node, gossiper = machine.node, machine.member
         if gossiper is None:  # A fault has ended the node before this task began.
             return
