@@ -16,6 +16,7 @@ import kubernetes_validate
 import pytest
 import yaml
 from cryptography import x509
+from kubernetes_pods import APPLICATION
 from pages import ROOT, find_code_blocks, read_page
 
 import gossiper_tools.kvstore.serve
@@ -144,32 +145,47 @@ def test_systemd_unit_and_node_settings_are_valid(
     assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_container_examples_for_embedding_applications_are_consistent(
-    monkeypatch: pytest.MonkeyPatch, secret_file: Path
-) -> None:
-    (container,) = map(yaml.safe_load, find_code_blocks("kubernetes.md", "yaml"))
+def test_application_in_docker_is_consistent(monkeypatch: pytest.MonkeyPatch, secret_file: Path) -> None:
+    variables = dict(re.findall(r"-e (\w+)=(\S+)", read_page("docker.md").replace("$name", "shop-1")))
+    (path,) = re.findall(r"--mount .*target=([^,]+)", read_page("docker.md"))
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value.replace(path, str(secret_file)))
+    config = GossipConfig.from_env(cluster_name="shop", listen="127.0.0.1:0")
+    assert (config.listen, config.advertise) == ("0.0.0.0:7000", "shop-1:7000")
+    assert config.advertise in parse_entries(config.seeds)
+    assert_uses_secret(config, secret_file)
+
+
+def test_application_image_has_the_programs_of_the_deployment() -> None:
     (image,) = find_code_blocks("docker.md", "dockerfile")
-    command = json.loads(re.findall(r"(?m)^CMD (.*)", image)[0])
-    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-    assert ports["http"] == int(command[command.index("--port") + 1])
-    kubernetes_variables = {entry["name"]: entry["value"] for entry in container["env"] if "value" in entry}
-    docker_variables = dict(re.findall(r"-e (\w+)=(\S+)", read_page("docker.md").replace("$name", "shop-1.shop")))
-    (docker_path,) = re.findall(r"--mount .*target=([^,]+)", read_page("docker.md"))
-    (mount,) = container["volumeMounts"]
-    assert mount in CONTAINER["volumeMounts"]
-    for variables, path in (docker_variables, docker_path), (kubernetes_variables, f"{mount['mountPath']}/secret"):
-        assert variables["GOSSIPER_SECRET_FILE"] == path
-        for name, value in variables.items():
-            monkeypatch.setenv(name, value.replace("$(POD_NAME)", "shop-1").replace(path, str(secret_file)))
-        config = GossipConfig.from_env(cluster_name="shop", listen="127.0.0.1:0")
-        assert (config.listen, config.advertise) == (f"0.0.0.0:{ports['gossip']}", f"shop-1.shop:{ports['gossip']}")
-        assert list(parse_entries(config.seeds))
-        assert_uses_secret(config, secret_file)
-    module, _, name = command[1].partition(":")
-    assert f"examples/{module}.py" in image
-    monkeypatch.syspath_prepend(ROOT / "examples")
-    app = getattr(__import__(module), name)
-    assert app.url_path_for("members") == container["readinessProbe"]["httpGet"]["path"]
+    web, worker = APPLICATION["Deployment", "shop"]["spec"]["template"]["spec"]["containers"]
+    assert json.loads(re.findall(r"(?m)^CMD (.*)", image)[0]) == re.split("[ =]", " ".join(web["command"]))
+    assert re.findall(r"examples/(\S+)", image) == [web["command"][1].replace(":app", ".py"), worker["command"][1]]
+
+
+def test_application_manifests_are_valid() -> None:
+    labels = APPLICATION["Deployment", "shop"]["spec"]["template"]["metadata"]["labels"]
+    for manifest in APPLICATION.values():
+        for version in ("1.31", "1.37"):
+            kubernetes_validate.validate(manifest, version, strict=True)
+        selector = manifest["spec"]["selector"]
+        assert selector.get("matchLabels", selector).items() <= labels.items()
+
+
+def test_application_pods_are_restricted_and_need_no_volume() -> None:
+    pod = APPLICATION["Deployment", "shop"]["spec"]["template"]["spec"]
+    assert "volumes" not in pod
+    assert pod["securityContext"]["runAsNonRoot"]
+    assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+    for container in pod["containers"]:
+        assert container["securityContext"] == {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+
+
+def test_old_and_new_application_pods_overlap() -> None:
+    deployment, peers = APPLICATION["Deployment", "shop"]["spec"], APPLICATION["Service", "shop-peers"]["spec"]
+    assert (peers["clusterIP"], peers["publishNotReadyAddresses"]) == ("None", True)
+    assert deployment["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
+    assert deployment["minReadySeconds"] >= 30, "CoreDNS commonly caches an answer for 30 seconds"
 
 
 @pytest.mark.parametrize("name", ["docker.md", "kubernetes.md", "systemd.md"])

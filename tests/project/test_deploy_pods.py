@@ -1,4 +1,4 @@
-"""Checks that the pods of deploy/kubernetes.yaml work, with their secret and with certificates from cert-manager."""
+"""Checks that the pods of deploy/ work: the store with a secret or with certificates, and the application."""
 
 from __future__ import annotations
 

@@ -27,6 +27,7 @@ import dns.message
 import dns.rcode
 import dns.rdatatype
 import dns.rrset
+import httpx
 import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -42,6 +43,10 @@ KUSTOMIZATION = yaml.safe_load((DEPLOY / "kustomization.yaml").read_text())
 NAMESPACE = KUSTOMIZATION["namespace"]
 EXTENDED_USAGES = {"server auth": ExtendedKeyUsageOID.SERVER_AUTH, "client auth": ExtendedKeyUsageOID.CLIENT_AUTH}
 DEADLINE_SECONDS = 40
+APPLICATION = {
+    (manifest["kind"], manifest["metadata"]["name"]): manifest
+    for manifest in yaml.safe_load_all((DEPLOY / "application.yaml").read_text())
+}
 
 
 def build_manifests(patches: Sequence[Any]) -> dict[tuple[str, str], Any]:
@@ -244,7 +249,7 @@ def can_write(address: str, **credentials: Any) -> bool:
 
 def check_pods_with_secret(directory: Path, stack: ExitStack) -> None:
     guide = (DEPLOY.parent / "docs" / "kubernetes.md").read_text()
-    ((name, key),) = re.findall(r"kubectl create secret generic (\S+) --from-file=(\w+)=", guide)
+    ((name, key),) = re.findall(r"kubectl create secret generic (kvstore\S+) --from-file=(\w+)=", guide)
     secret_file = directory / name / key
     secret_file.parent.mkdir()
     secret_file.write_text(generate_secret() + "\n")
@@ -306,7 +311,94 @@ def project_deny_list(stateful_set: Any, directory: Path, text: str) -> None:
         (mount / key).symlink_to(f"..data/{key}")
 
 
-SCENARIOS = {"secret": check_pods_with_secret, "cert-manager": check_pods_with_certificates}
+class ApplicationPod:
+    """One pod of the Deployment. It starts on construction, and shares no file with another pod."""
+
+    def __init__(self, address: str, secret: str, directory: Path, stack: ExitStack) -> None:
+        self.address = address
+        self._directory = directory / address
+        self._directory.mkdir()
+        for path in (DEPLOY.parent / "examples").glob("container_*.py"):
+            (self._directory / path.name).write_text(path.read_text().replace("0.0.0.0", address))
+        self.client = stack.enter_context(httpx.Client(base_url=f"http://{address}:8000", trust_env=False, timeout=10))
+        self._containers = APPLICATION["Deployment", "shop"]["spec"]["template"]["spec"]["containers"]
+        self._processes = [self._start(container, secret, stack) for container in self._containers]
+
+    def _start(self, container: Any, secret: str, stack: ExitStack) -> subprocess.Popen[bytes]:
+        guide = (DEPLOY.parent / "docs" / "kubernetes.md").read_text()
+        variables = {"XDG_STATE_HOME": str(self._directory), "GOSSIPER_INTERVAL_SECONDS": "0.2"}
+        for item in container["env"]:
+            match item.get("valueFrom"):
+                case {"fieldRef": {"fieldPath": "status.podIP"}}:
+                    value = self.address
+                case {"secretKeyRef": {"name": name, "key": key}}:
+                    assert f"create secret generic {name} --from-file={key}=" in guide
+                    value = secret
+                case _:
+                    value = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], item["value"])
+            variables[item["name"]] = value.replace("0.0.0.0", self.address)
+        program, *arguments = (word.replace("0.0.0.0", self.address) for word in container["command"])
+        command = [str(Path(sys.executable).with_name(program)), *arguments]
+        with (self._directory / f"{container['name']}.log").open("w") as log:
+            process = subprocess.Popen(command, env=os.environ | variables, cwd=self._directory, stdout=log)
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        return process
+
+    def probe(self) -> set[int]:
+        """Return the HTTP statuses of the readiness probes, or an empty set if a container does not reply."""
+        statuses = set()
+        for container in self._containers:
+            probe = container["readinessProbe"]["httpGet"]
+            (port,) = (item["containerPort"] for item in container["ports"] if item["name"] == probe["port"])
+            try:
+                statuses.add(self.client.get(f"http://{self.address}:{port}{probe['path']}").status_code)
+            except httpx.TransportError:
+                return set()
+        return statuses
+
+    def list_periods(self) -> list[str]:
+        return re.findall(r"report for (.*): ", (self._directory / "worker.log").read_text())
+
+    def stop(self) -> None:
+        web, worker = self._processes
+        web.terminate()
+        worker.terminate()
+        web.wait(DEADLINE_SECONDS)
+        assert worker.wait(DEADLINE_SECONDS) == 0, "as process 1, a worker without a handler would ignore SIGTERM"
+
+
+def check_rollout_of_one_replica(directory: Path, stack: ExitStack) -> None:
+    secret, answer = generate_secret(), ["127.0.0.2"]
+    start_name_server({f"shop-peers.{NAMESPACE}.svc.cluster.local.": answer}, directory)
+    old = ApplicationPod("127.0.0.2", secret, directory, stack)
+    wait_until(lambda: old.probe() == {200})
+    old.client.patch("/flags", json={"dark mode": True}).raise_for_status()
+
+    # A stale answer names only a pod that is gone. The new pod must not become ready with an empty map.
+    answer[:] = ["127.0.0.9"]
+    new = ApplicationPod("127.0.0.3", secret, directory, stack)
+    wait_until(new.probe)
+    assert new.probe() == {503}
+    answer[:] = [old.address]
+    wait_until(lambda: new.probe() == {200})
+    assert new.client.get("/flags").json() == {"dark mode": True}
+    owners = {new.client.post(f"/counters/{key}").json()["owner"] for key in range(50)}
+    assert owners == {f"{old.address}:7000", f"{new.address}:7000"}
+
+    wait_until(lambda: old.list_periods() + new.list_periods())
+    old.stop()
+    wait_until(new.list_periods)
+    assert set(old.list_periods()).isdisjoint(new.list_periods())
+    assert new.probe() == {200}
+    assert new.client.get("/flags").json() == {"dark mode": True}
+
+
+SCENARIOS = {
+    "secret": check_pods_with_secret,
+    "cert-manager": check_pods_with_certificates,
+    "application": check_rollout_of_one_replica,
+}
 
 
 def main(scenario: str, directory: str) -> None:
