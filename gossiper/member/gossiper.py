@@ -23,6 +23,7 @@ from gossiper.core.model.effects import Broadcast, LeaveRequested, ShutdownReque
 from gossiper.core.model.messages import Liveness, UserEvent
 from gossiper.errors import (
     CallError,
+    CallTimeoutError,
     DeliveryError,
     JoinError,
     LifecycleError,
@@ -428,6 +429,7 @@ class AsyncGossiper(GossiperBase):
 
         Raises:
             UnknownHandlerError: No member has the handler.
+            CallTimeoutError: No member with the handler has replied before the deadline.
             UnreachableError: No member matches or can be reached. The other errors are those of :meth:`call`.
         """
         request = self._prepare_call(name, values, timeout_seconds)
@@ -449,6 +451,8 @@ class AsyncGossiper(GossiperBase):
                 failure = error
             except UnknownHandlerError as error:
                 failure = failure or error  # A member that was unreachable may have the handler.
+        if seconds_left <= 0 and isinstance(failure, UnknownHandlerError):  # A later owner may have the handler.
+            raise CallTimeoutError("", f"reached no member with the handler {name!r} within {timeout_seconds:.3g} s")
         raise failure or UnreachableError("", f"no live member can own the key {key!r}", may_have_run=False)
 
     async def call_all(

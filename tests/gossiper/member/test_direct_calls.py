@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -370,3 +371,19 @@ with Gossiper(GossipConfig.local()) as caller:
 def test_signal_during_a_coroutine_handler_ends_the_program(error: str) -> None:
     command = [sys.executable, "-c", INTERRUPTED_PROGRAM.format(error=error)]
     assert subprocess.run(command, capture_output=True, text=True, timeout=40, check=True).stdout == "interrupted\n"
+
+
+def test_deadline_between_two_owners_is_not_reported_as_a_missing_handler() -> None:
+    async def scenario() -> None:
+        async with (
+            AsyncGossiper(GossipConfig.local()) as web,
+            AsyncGossiper(replace(GossipConfig.local(), seeds=(web.endpoint,))) as worker,
+        ):
+            web.handler("who")(lambda: "web")
+            await worker.wait_settled()
+            # The caller's loop stalls while the first owner, which lacks the handler, replies.
+            asyncio.get_running_loop().call_soon(time.sleep, 0.3)
+            with pytest.raises(CallTimeoutError):
+                await worker.call_owner(find_key(worker, worker.endpoint), "who", timeout_seconds=0.2)
+
+    asyncio.run(scenario())
