@@ -14,18 +14,22 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, cast
 
 from google.protobuf.message import DecodeError
 
 from gossiper import limits
+from gossiper.coordination.owners import HANDLERS_KEY, format_handlers
+from gossiper.core.model.effects import Publish
 from gossiper.errors import (
     CONNECTION_REFUSED,
     NOT_CONNECTED,
     UNTRUSTED,
     CallError,
     CallTimeoutError,
+    GossipError,
     NotRunningError,
     OverloadedError,
     RemoteError,
@@ -104,11 +108,31 @@ class DirectCalls:
         self._registrations.add_handler(name, function)
         if attaching_to.get() is self and self._runner.is_on_standby:
             self._attachment_handlers.add(name)
+        self.announce_handlers()
 
     def remove_handler(self, name: str) -> None:
         """Unregister a handler, if there is one. This is thread-safe."""
         self._registrations.handlers.pop(name, None)
         self._attachment_handlers.discard(name)
+        self.announce_handlers()
+
+    def build_announcement(self) -> str | None:
+        """Return the value that tells peers of the handlers. Those of attachments would cost every start an update."""
+        return format_handlers(set(self._registrations.handlers) - self._attachment_handlers)
+
+    def announce_handlers(self) -> None:
+        """Publish any change of the handlers. This is thread-safe."""
+        runner = self._runner
+
+        def publish() -> None:
+            value = self.build_announcement()
+            if value != runner.announced_handlers:
+                with suppress(GossipError):  # Callers still find a handler that nobody announces.
+                    runner.execute(Publish({HANDLERS_KEY: value}, ticket=0))
+                    runner.announced_handlers = value
+
+        if runner.running:
+            runner.access.run_between_changes(publish)
 
     async def wait_for_application_handlers(self) -> None:
         """Give the application's running handlers the grace period to return. This runs on the protocol's loop."""

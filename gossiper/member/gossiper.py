@@ -155,12 +155,15 @@ class AsyncGossiper(GossiperBase):
 
     async def __aenter__(self) -> Self:
         """Start the gossiper and return it."""
+        was_running = self._supervisor.current.is_running
         await self.start()
+        self._found_running.append(was_running)
         return self
 
     async def __aexit__(self, error_type: object, *_: object) -> None:
-        """Stop the gossiper, unless this is a forked child that is exiting."""
-        if is_forked():
+        """Stop the gossiper, unless it was running before the block, or this is a forked child that is exiting."""
+        was_running = self._found_running.pop() if self._found_running else False
+        if was_running or is_forked():
             return
         try:
             await self.stop()
@@ -177,7 +180,7 @@ class AsyncGossiper(GossiperBase):
 
         If the member is running, this returns immediately. Concurrent calls wait for the same start. After a stop, the
         member starts as a new process would, but keeps its attachments, services, handlers and jobs. Adding one of
-        those handlers or jobs again replaces its function.
+        those handlers or jobs again, with the same options, replaces its function.
 
         If an attachment cannot be entered, the member stops and raises its error.
 
@@ -256,7 +259,7 @@ class AsyncGossiper(GossiperBase):
         """
         if not callable(factory):
             arguments.reject_type("factory", factory, "a function")
-        advice = "create its attachments before the start, or in the setup function of a test cluster's start_node()"
+        advice = "create maps and other attachments once, before its first start, or in start_node(setup=...)"
         self._supervisor.check_not_started("attach to", advice)
         self._supervisor.registrations.attachments.append(lambda: factory(self))
 
@@ -285,6 +288,7 @@ class AsyncGossiper(GossiperBase):
         Raises:
             DeliveryError: No peer acknowledged a broadcast or a published value. The gossiper has stopped.
         """
+        self._supervisor.stop_count += 1
         await self._supervisor.current.stop()
 
     async def abort(self) -> None:
@@ -293,9 +297,7 @@ class AsyncGossiper(GossiperBase):
         No peer is notified and nothing more is written to disk. Subscriptions end, and pending :meth:`publish` calls
         raise ``NotRunningError``. The attachments are exited afterward. This method is idempotent.
         """
-        incarnation = self._supervisor.current
-        await self._loop.run(incarnation.runner.abort)
-        await incarnation.attachments.stop()
+        await self._supervisor.current.abort()
 
     async def wait_stopped(self) -> str | None:
         """Wait until this gossiper has stopped.
@@ -415,10 +417,9 @@ class AsyncGossiper(GossiperBase):
         serving: bool | None = None,
         timeout_seconds: float = 5.0,
     ) -> Any:
-        """Call a handler on the first of the :meth:`owners` of ``key`` that has it.
+        """Call a handler on the :meth:`owner` of ``key`` among the members that have this handler.
 
-        A call that was certainly not delivered also goes to the next owner. Each member that is skipped costs a round
-        trip, so use ``where`` if most members lack the handler.
+        A call that was certainly not delivered goes to the next owner.
 
         Args:
             key: An arbitrary string, such as a customer id.
@@ -441,9 +442,14 @@ class AsyncGossiper(GossiperBase):
         deadline = clock() + timeout_seconds
         tried: set[str] = set()
         failure: CallError | None = None
+
+        def find_next_owner(handler: str | None) -> str | None:
+            owners = self._find_owners(key, len(tried) + 1, where=where, serving=serving, handler=handler)
+            return next((owner.endpoint for owner in owners if owner.endpoint not in tried), None)
+
         while (seconds_left := deadline - clock()) > 0:
-            owners = self.owners(key, len(tried) + 1, where=where, serving=serving)
-            endpoint = next((owner.endpoint for owner in owners if owner.endpoint not in tried), None)
+            # The other members come last, because the announcement of a new handler may not have arrived yet.
+            endpoint = find_next_owner(name) or find_next_owner(None)
             if endpoint is None:
                 break
             tried.add(endpoint)
@@ -718,12 +724,15 @@ class Gossiper(GossiperBase):
 
     def __enter__(self) -> Self:
         """Start the gossiper and return it."""
+        was_running = self._supervisor.current.is_running
         self.start()
+        self._found_running.append(was_running)
         return self
 
     def __exit__(self, error_type: object, *_: object) -> None:
-        """Stop the gossiper, unless this is a forked child that is exiting."""
-        if is_forked():
+        """Stop the gossiper, unless it was running before the block, or this is a forked child that is exiting."""
+        was_running = self._found_running.pop() if self._found_running else False
+        if was_running or is_forked():
             return
         try:
             self.stop()
@@ -760,7 +769,7 @@ class Gossiper(GossiperBase):
 
         If the member is running, this returns immediately. Concurrent calls wait for the same start. After a stop, the
         member starts as a new process would, but keeps its attachments, services, handlers and jobs. Adding one of
-        those handlers or jobs again replaces its function.
+        those handlers or jobs again, with the same options, replaces its function.
 
         If an attachment cannot be entered, the member stops and raises its error.
 
@@ -808,6 +817,7 @@ class Gossiper(GossiperBase):
         """
         check_not_forked()
         check_not_in_async_handler()
+        self._supervisor.stop_count += 1
         self._supervisor.current.stop_blocking()
 
     def run_periodically(

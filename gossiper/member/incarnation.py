@@ -73,6 +73,7 @@ class Incarnation:
         runner = self.runner
         self.stage = Stage.STARTING
         runner.is_on_standby = standby or bool(self._registrations.attachments)
+        runner.announced_handlers = self.calls.build_announcement()
         if not self._loop.own_thread or not self._loop.is_protocol_thread():
             self._application_loop = asyncio.get_running_loop()
             if runner.watchdog is not None:
@@ -96,6 +97,7 @@ class Incarnation:
         if self.stage not in (Stage.STARTING, Stage.STANDBY):
             raise NotRunningError("the gossiper was stopped while it was starting")
         self.stage = Stage.STANDBY if standby else Stage.ACTIVE
+        self.calls.announce_handlers()
         if self.runner.is_on_standby and not standby:
             self.runner.set_standby(is_on_standby=False)
 
@@ -130,6 +132,12 @@ class Incarnation:
         finally:
             self._finish_stop()
             await self.task_jobs.finish_callbacks()
+
+    async def abort(self) -> None:
+        """Stop the protocol as a crash would, and then exit the attachments."""
+        await self._loop.run(self.runner.abort)
+        await self.attachments.stop()
+        self._finish_stop()
 
     def stop_blocking(self) -> None:
         """Stop everything from synchronous code. The protocol must have its own thread."""

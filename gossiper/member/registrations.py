@@ -73,9 +73,10 @@ class Registrations:
         known = self.leader_jobs.setdefault(role, job)
         if known is job:
             return
-        # The engine may already be scheduling the known job, so only its function can change.
-        if role not in self._replaceable_roles or _get_options(known) != _get_options(job):
+        if role not in self._replaceable_roles:
             raise LifecycleError(f"the role {role!r} already has a job on this member; give each job its own role")
+        if _get_options(known) != _get_options(job):  # The engine may already be scheduling the known job.
+            raise LifecycleError(f"the job {role!r} had other options in an earlier start; create a new gossiper")
         self._replaceable_roles.discard(role)
         known.function = job.function
 

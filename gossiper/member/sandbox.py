@@ -10,9 +10,10 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import ClassVar, Final
+from weakref import WeakSet
 
 from gossiper.config import GossipConfig
-from gossiper.errors import DeliveryError
+from gossiper.errors import DeliveryError, LifecycleError
 from gossiper.member.runner import ProtocolRunner
 from peerkit.tls.secret import generate_secret
 
@@ -52,6 +53,7 @@ class IsolatedCluster:
             advertise=None,
             seeds=self.list_endpoints(),
             allowed_networks=(),
+            min_members=1,
             data_dir=None if config.data_dir is None else self.locate(config.data_dir),
             interval_seconds=min(config.interval_seconds, INTERVAL_SECONDS),
         )
@@ -62,9 +64,16 @@ class Sandbox:
 
     active: ClassVar[Sandbox | None] = None
     """The sandbox in which members start now. It is global, because a test client starts them in other threads."""
+    outsiders: ClassVar[WeakSet[ProtocolRunner]] = WeakSet()
+    """The members that have started without a sandbox."""
     _open: ClassVar[list[Sandbox]] = []
 
     def __init__(self) -> None:
+        if names := [runner.config.cluster_name for runner in self.outsiders if runner.running]:
+            raise LifecycleError(
+                f"a member of the real cluster {names[0]!r} is already running, so tests would write to its maps; "
+                "start it in a test, a fixture, a lifespan or a request instead of during an import"
+            )
         self._clusters: dict[str, IsolatedCluster] = {}
         self._exit_stack = ExitStack()
         self._open.append(self)

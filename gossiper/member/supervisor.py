@@ -5,7 +5,7 @@ These rules hold:
 1. Only one start is in progress at a time, and it does nothing if the member is running. Every request of a web server
    can therefore call it.
 2. An incarnation is replaced only after it has released its port and its files. Until then, it answers queries.
-3. A start fails during a stop and at interpreter exit. Otherwise a late request would undo the shutdown.
+3. A start fails if a stop or the exit overlaps it. Otherwise a late request would undo the shutdown.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ class Supervisor:
     Attributes:
         config: The settings that the application has chosen.
         current: The incarnation of the last start. Before the first, it is one that never runs.
+        stop_count: How often the application has called ``stop``.
         locate: A function that returns the path to use for one of the application's. Only a sandbox changes it.
     """
 
@@ -68,6 +69,7 @@ class Supervisor:
         self.locate: Callable[[Path], Path] = Path
         self._transport, self._clock = transport, clock
         self._subscribe, self._add_admin_service = subscribe, add_admin_service
+        self.stop_count = 0
         self._start_lock = threading.Lock()
         self.current = self._build_incarnation(config)
         metrics.add_source(lambda: self.current.runner.collect_gauges())  # noqa: PLW0108 - the runner changes
@@ -102,8 +104,8 @@ class Supervisor:
     # -- registrations -----------------------------------------------------------------------------------------------
 
     def check_not_started(self, action: str, advice: str) -> None:
-        """Raise ``LifecycleError`` between a start and its stop."""
-        if self.current.is_in_use:
+        """Raise ``LifecycleError`` after the first start. A lifespan function would add a duplicate in each test."""
+        if self.current.stage is not Stage.NEW:
             raise LifecycleError(f"cannot {action} a gossiper that has been started; {advice}")
 
     def add_job(self, job: Job) -> None:
@@ -140,7 +142,7 @@ class Supervisor:
 
     async def start(self, *, standby: bool) -> None:
         """Start the member, except for the threads of its jobs."""
-        sandbox = Sandbox.active
+        sandbox, stop_count = Sandbox.active, self.stop_count
         lock = self._start_lock
         if sandbox is not None and self._transport is None:
             lock = sandbox.find_cluster(self.config.cluster_name).start_lock
@@ -151,6 +153,8 @@ class Supervisor:
                 raise NotRunningError("the gossiper is stopping; it can start again once stop() has returned")
             if not self.current.is_running:
                 await self._finish_current()
+                if self.stop_count != stop_count:
+                    raise NotRunningError("the gossiper was stopped while it was starting")
                 await self._replace_current(sandbox).start(standby=standby)
             elif self.current.stage is Stage.STANDBY and not standby:
                 await self.current.activate()
@@ -169,6 +173,8 @@ class Supervisor:
     def _replace_current(self, sandbox: Sandbox | None) -> Incarnation:
         if sandbox is None:
             self.current, self.locate = self._build_incarnation(self.config), Path
+            if self._transport is None:
+                Sandbox.outsiders.add(self.current.runner)
             return self.current
         cluster = sandbox.find_cluster(self.config.cluster_name)
         self.locate = cluster.locate

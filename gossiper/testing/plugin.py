@@ -28,6 +28,7 @@ from typing import Final
 
 import pytest
 
+from gossiper.errors import LifecycleError
 from gossiper.member.sandbox import Sandbox
 from gossiper.testing import BlockingCluster, MemoryCluster, RunVirtual, VirtualClock, isolated
 from gossiper.testing.virtual_loop import VirtualRunner
@@ -38,16 +39,36 @@ _SANDBOX_KEY: Final = pytest.StashKey[Sandbox]()
 def pytest_configure(config: pytest.Config) -> None:
     """Isolate the members that start outside of tests and fixtures, for example during an import."""
     exit_stack = ExitStack()
-    exit_stack.enter_context(isolated())
+    try:
+        exit_stack.enter_context(isolated())
+    except LifecycleError as error:
+        raise pytest.UsageError(str(error)) from None
     config.add_cleanup(exit_stack.close)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, object, object]:
     """Set up a fixture in the sandbox of its scope."""
-    if request.scope == "function":
+    with _open_sandbox(request.node).activate():
         return (yield)
-    node = request.node
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
+    """Run a test in its sandbox."""
+    with _open_sandbox(item).activate():
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown() -> Generator[None, object, object]:
+    """Keep a member that a teardown starts from running on into the next test."""
+    with isolated():
+        return (yield)
+
+
+def _open_sandbox(node: pytest.Item | pytest.Collector) -> Sandbox:
+    """Return the sandbox of a scope. It closes after all fixtures of that scope, whose teardown may use a map."""
     if _SANDBOX_KEY not in node.stash:
         sandbox = node.stash[_SANDBOX_KEY] = Sandbox()
 
@@ -56,14 +77,7 @@ def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, obje
             sandbox.close()
 
         node.addfinalizer(close)
-    with node.stash[_SANDBOX_KEY].activate():
-        return (yield)
-
-
-@pytest.fixture(autouse=True)
-def _isolate_members() -> Iterator[None]:
-    with isolated():
-        yield
+    return node.stash[_SANDBOX_KEY]
 
 
 @pytest.fixture

@@ -50,17 +50,12 @@ django.test.utils.setup_test_environment()
 """
 DJANGO_TEST = """
 from django.test import SimpleTestCase
-import gossiper.testing
 
 class TestFlags(SimpleTestCase):
     def test_flag_can_be_set(self):
         assert self.client.get("/flags").json() == {}
         self.client.put("/flags/sale")
         assert self.client.get("/flags").json() == {"sale": True}
-"""
-UNITTEST_SETUP = """
-    def setUp(self):
-        self.enterContext(gossiper.testing.isolated())
 """
 FLASK_TEST = """
 from catalog import app
@@ -135,9 +130,9 @@ def test_development_server_keeps_its_flags_through_tests_and_a_reload(
     assert f"{TEST_COUNT} passed" in project.run("-m", "pytest", "-q", "-n", "2")
     command = WEB_FILES["enable.py"]
     if framework == "django":
-        for module in ("test_0", "test_1"):
-            project.append(f"{module}.py", UNITTEST_SETUP)
-        assert "Ran 2 tests" in project.run("manage.py", "test", "test_0", "test_1")
+        project.append("mysite/runner.py", find_example("testing.md", "DiscoverRunner"))
+        project.append("mysite/settings.py", 'TEST_RUNNER = "mysite.runner.IsolatedRunner"')
+        assert "Ran 1 test" in project.run("manage.py", "test", "test_0")
         project.run("manage.py", "shell", "-c", command.replace("catalog", "mysite.cluster"))
         expected["dark mode"] = True
     if framework == "flask":
@@ -178,3 +173,15 @@ def test_recycled_workers_lose_no_flag(command: str, project: Project, eventuall
     eventually(lambda: write_and_count_workers() >= 5, "three workers have been replaced", 180)
     eventually(lambda: acknowledged.keys() <= (project.read_flags() or {}).keys(), "a worker has all flags")
     assert "Traceback" not in server.log
+
+
+@pytest.mark.parametrize("framework", ["django"])
+def test_django_under_uvicorn_runs_jobs_without_a_request_and_stops(project: Project, eventually: Eventually) -> None:
+    project.append("mysite/asgi.py", find_example(DJANGO_PAGE, "lifespan"))
+    project.append("mysite/cluster.py", "import logging; logging.basicConfig(level=logging.INFO)")
+    server = project.serve("-m uvicorn --port {port} mysite.asgi:application")
+    eventually(lambda: "cleared the sessions" in server.log, "the job has run")
+    assert project.read_flags() == {}
+    server.process.terminate()
+    server.process.wait(60)
+    assert "stopped endpoint" in server.log

@@ -80,7 +80,9 @@ def test_async_handler_is_cancelled_at_the_deadline(is_local: bool) -> None:
     asyncio.run(scenario())
 
 
-def test_remote_error_has_the_type_and_the_text_of_the_exception() -> None:
+def test_remote_error_has_the_type_and_the_text_of_the_exception(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("CRITICAL", "gossiper")  # pytest-xdist cannot transmit a log with the invalid text.
+
     async def scenario() -> None:
         async with start_grpc_pair() as (client, server):
 
@@ -150,6 +152,7 @@ def test_blocking_members_call_each_other_in_a_test_cluster() -> None:
         assert first.call_all("who") == {
             member.endpoint: name for member, name in zip(members, ["first", "second"], strict=True)
         }
+        cluster.converged()
         key = find_key(first, second.endpoint)
         assert first.call_owner(key, "who") == "second"
         cluster.kill(second)
@@ -171,6 +174,7 @@ def test_call_that_the_owner_has_received_goes_to_no_other_member(error_type: ty
 
             caller.handler("work")(lambda: runs.append("caller"))
             owner.handler("work")(fail)
+            await cluster.converged()
             with pytest.raises(error_type):
                 await caller.call_owner(find_key(caller, owner.endpoint), "work")
             await asyncio.sleep(200)
@@ -194,6 +198,11 @@ def test_only_members_with_the_handler_own_its_keys() -> None:
                 assert [await caller.call_owner(key, "who") for key in keys] == expected
             with pytest.raises(UnknownHandlerError):
                 await workers[0].call_owner("key", "misspelled")
+            cluster.network.hang(tools[0].endpoint)
+            assert [await workers[0].call_owner(key, "who", timeout_seconds=0.1) for key in keys] == expected
+            cluster.network.resume(tools[0].endpoint)
+            tools[0].handler("new")(lambda: "found")
+            assert await workers[0].call_owner("key", "new") == "found"
             for worker in workers:
                 await cluster.kill(worker)
             for key in keys:

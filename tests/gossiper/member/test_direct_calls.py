@@ -176,6 +176,7 @@ async def test_call_that_may_have_run_is_not_repeated(
 
     for member in cluster.nodes:
         member.handler("crash")(crash)
+    await cluster.converged()
     with pytest.raises(UnreachableError) as caught:
         await a.call_owner(find_key(a, b.endpoint), "crash")
     assert (caught.value.may_have_run, runs) == (True, [1])
@@ -379,7 +380,6 @@ def test_deadline_between_two_owners_is_not_reported_as_a_missing_handler() -> N
             AsyncGossiper(GossipConfig.local()) as web,
             AsyncGossiper(replace(GossipConfig.local(), seeds=(web.endpoint,))) as worker,
         ):
-            web.handler("who")(lambda: "web")
             await worker.wait_settled()
             # The caller's loop stalls while the first owner, which lacks the handler, replies.
             asyncio.get_running_loop().call_soon(time.sleep, 0.3)

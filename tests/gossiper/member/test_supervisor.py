@@ -7,6 +7,8 @@ import gc
 import queue
 import signal
 import socket
+import subprocess
+import sys
 import weakref
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -121,6 +123,8 @@ async def test_lifespan_may_register_the_same_things_at_every_start(cluster: Mem
                 register(-1)
             with pytest.raises(LifecycleError, match="handler"):
                 g.handler("number")(print)
+        assert g.info().gossip_active is not is_before_start, "a block stops only a member that it has started"
+        await g.stop()
 
 
 def test_concurrent_starts_wait_for_one_start() -> None:
@@ -165,6 +169,44 @@ async def test_start_does_not_undo_a_stop_in_progress(cluster: Members) -> None:
         await g.start()
     await stop_task
     assert not g.info().gossip_active
+
+
+@cluster_of(2)
+async def test_stop_ends_all_waiting_starts(cluster: Members) -> None:
+    other, g = cluster.nodes
+    await g.stop()
+    cluster.network.hang(other.endpoint)
+    starts = asyncio.gather(*(g.start() for _ in range(3)), return_exceptions=True)
+    await asyncio.sleep(0.1)
+    await g.stop()
+    assert {type(result) for result in await starts} == {NotRunningError}
+    with pytest.raises(LifecycleError, match="attach"):
+        AsyncSharedMap(g, "flags")
+
+
+@cluster_of(1)
+async def test_worker_returns_after_a_stop_and_raises_after_a_failure(
+    cluster: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object, **__: object) -> None:
+        await asyncio.sleep(30)
+        raise LocalStateError("the disk is full")
+
+    (g,) = cluster.nodes
+    work = asyncio.create_task(g.run_until_signal())
+    await asyncio.sleep(1)
+    await g.stop()
+    await work
+    monkeypatch.setattr("gossiper.member.runner.prepare_start", fail)
+    with pytest.raises(LifecycleError, match="disk"):
+        await g.run_until_signal()
+
+
+@pytest.mark.slow
+def test_late_request_does_not_restart_a_member_at_exit() -> None:
+    source = "import atexit, gossiper; g = gossiper.Gossiper('a', listen='127.0.0.1:0'); atexit.register(g.start)()"
+    result = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, timeout=60, check=True)
+    assert "NotRunningError" in result.stderr
 
 
 @cluster_of(0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -10,8 +11,14 @@ import pytest
 from example_programs import Programs
 
 from antientropy import AsyncSharedMap, SharedMap
-from gossiper import AsyncGossiper, GossipConfig, Gossiper
+from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError
+from gossiper.member.sandbox import Sandbox
 from gossiper.testing import BlockingCluster, isolated
+
+
+@pytest.fixture(autouse=True)
+def forget_members_of_other_tests() -> None:
+    Sandbox.outsiders.clear()
 
 
 def test_member_touches_neither_the_real_cluster_nor_its_files(tmp_path: Path) -> None:
@@ -19,6 +26,9 @@ def test_member_touches_neither_the_real_cluster_nor_its_files(tmp_path: Path) -
     real_flags = SharedMap(server, "flags", path=tmp_path)
     with server:
         real_flags["real"] = True
+        with pytest.raises(LifecycleError, match="real cluster"), isolated():
+            pass
+        Sandbox.outsiders.clear()  # From here on, the server stands for another process.
         g = Gossiper("test", listen=server.endpoint, seeds=[server.endpoint], data_dir=tmp_path / "node")
         flags = SharedMap(g, "flags", path=tmp_path)
         files = {path: path.read_bytes() for path in tmp_path.iterdir()}
@@ -77,15 +87,49 @@ def test_shared(seeded, number):
     worker.start()
     assert worker.member(g.endpoint)
 """
+PATCHES = """
+import pytest
+from application import flags, g
+
+@pytest.fixture(autouse=True)
+def start_in_teardown(monkeypatch):
+    yield
+    g.start()
+    flags["left over"] = True
+
+@pytest.mark.parametrize("is_used", [False, True] * 2)
+def test_patch_is_undone_while_the_map_runs(monkeypatch, is_used):
+    if is_used:
+        g.start()
+        assert flags == {}
+        monkeypatch.setitem(flags, "sale", True)
+"""
 
 
 @pytest.mark.slow
 def test_plugin_isolates_imports_and_fixtures_of_a_wider_scope(tmp_path: Path) -> None:
-    for name, source in {"application": APPLICATION, "test_one": MODULE, "test_two": MODULE}.items():
+    for name, source in {
+        "application": APPLICATION,
+        "test_one": MODULE,
+        "test_two": MODULE,
+        "test_patches": PATCHES,
+    }.items():
         (tmp_path / f"{name}.py").write_text(source)
     with ExitStack() as exit_stack:
         programs = Programs(tmp_path, exit_stack)
         programs.working_directory = tmp_path
         program = programs.start("log", "-m", "pytest", "-q", "-p", "gossiper.testing.plugin")
         assert program.process.wait(100) == 0
-    assert not (tmp_path / "data").exists()
+        assert not (tmp_path / "data").exists()
+
+        (tmp_path / "conftest.py").write_text('import application\npytest_plugins = ["gossiper.testing.plugin"]')
+        program = programs.start("too early", "-m", "pytest")
+        assert program.process.wait(100) == pytest.ExitCode.USAGE_ERROR
+        assert "real cluster" in program.log
+
+
+def test_job_runs_without_the_members_that_production_requires(eventually: Callable[..., None]) -> None:
+    tenures: list[object] = []
+    with isolated(), Gossiper("shop", min_members=3) as g:
+        g.run_while_leader("job", tenures.append)
+        eventually(lambda: tenures)

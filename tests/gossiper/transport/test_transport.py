@@ -386,13 +386,13 @@ async def test_send_can_be_cancelled(harness: Harness) -> None:
 
 async def test_stop_is_idempotent_and_safe_concurrently_or_before_start(harness: Harness) -> None:
     transport, endpoint, _ = await harness.start()
+    with pytest.raises(LocalStateError, match="started"):
+        await transport.start(reply_to)
     await asyncio.gather(transport.stop(0.1), transport.stop(0.1))
     await transport.stop(0)
     with pytest.raises(TransportError) as caught:
         await transport.send(endpoint, ECHO, TIMEOUT_SECONDS)
     assert (caught.value.reason, caught.value.retriable) == ("unavailable", False)
-    with pytest.raises(LocalStateError, match="started"):
-        await transport.start(reply_to)
     await GrpcTransport("127.0.0.1:0", metrics=GossipMetrics()).stop(0)
     await MemoryTransport(MemoryNetwork(), "127.0.0.1:0").stop(0)
 
