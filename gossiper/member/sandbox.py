@@ -72,7 +72,7 @@ class Sandbox:
         if names := [runner.config.cluster_name for runner in self.outsiders if runner.running]:
             raise LifecycleError(
                 f"a member of the real cluster {names[0]!r} is already running, so tests would write to its maps; "
-                "start it in a test, a fixture, a lifespan or a request instead of during an import"
+                "isolate the whole suite as in docs/testing.md, and start no member during an import"
             )
         self._clusters: dict[str, IsolatedCluster] = {}
         self._exit_stack = ExitStack()

@@ -172,7 +172,9 @@ class Supervisor:
 
     def _replace_current(self, sandbox: Sandbox | None) -> Incarnation:
         if sandbox is None:
-            self.current, self.locate = self._build_incarnation(self.config), Path
+            if self.locate is not Path:  # A thread that outlives the tests would write to the real maps.
+                raise LifecycleError("this gossiper has run in an isolated test, so it cannot join its real cluster")
+            self.current = self._build_incarnation(self.config)
             if self._transport is None:
                 Sandbox.outsiders.add(self.current.runner)
             return self.current

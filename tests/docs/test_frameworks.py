@@ -130,9 +130,11 @@ def test_development_server_keeps_its_flags_through_tests_and_a_reload(
     assert f"{TEST_COUNT} passed" in project.run("-m", "pytest", "-q", "-n", "2")
     command = WEB_FILES["enable.py"]
     if framework == "django":
-        project.append("mysite/runner.py", find_example("testing.md", "DiscoverRunner"))
-        project.append("mysite/settings.py", 'TEST_RUNNER = "mysite.runner.IsolatedRunner"')
-        assert "Ran 1 test" in project.run("manage.py", "test", "test_0")
+        project.append("mysite/settings.py", find_example("testing.md", "sys.argv"))
+        # As on macOS, the workers inherit nothing. One of them may run both tests, so only one test writes.
+        project.append("mysite/settings.py", "import multiprocessing; multiprocessing.set_start_method('spawn', True)")
+        project.append("test_1.py", "    def test_flag_can_be_set(self): pass")
+        assert "Ran 2 tests" in project.run("manage.py", "test", "--parallel", "2", "test_0", "test_1")
         project.run("manage.py", "shell", "-c", command.replace("catalog", "mysite.cluster"))
         expected["dark mode"] = True
     if framework == "flask":

@@ -40,6 +40,8 @@ def test_member_touches_neither_the_real_cluster_nor_its_files(tmp_path: Path) -
                 g.start()
                 assert flags == {"test": True}
             assert not g.info().gossip_active
+        with pytest.raises(LifecycleError, match="isolated"):
+            g.start()
         with isolated(), BlockingCluster() as cluster:
             cluster.start_node(setup=lambda node: SharedMap(node, "other", path=tmp_path))
         assert len(server.members()) == 1
