@@ -48,11 +48,11 @@ from gossiper.member.protocol_loop import (
 from gossiper.member.reports import LeaveReport
 from gossiper.member.runner import Clock, system_clock
 from gossiper.member.runs import Run, Tenure
-from gossiper.member.signals import handle_stop_signals
 from gossiper.member.supervisor import Supervisor
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult
 from gossiper.transport.base import Transport
+from peerkit.signals import handle_stop_signals
 
 if TYPE_CHECKING:
     import grpc.aio

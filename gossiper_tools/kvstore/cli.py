@@ -5,10 +5,11 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, redirect_stdout
 from dataclasses import MISSING, Field, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -35,6 +36,7 @@ from peerkit.cli import (
     seconds,
 )
 from peerkit.settings import SettingsError
+from peerkit.signals import handle_stop_signals
 
 if TYPE_CHECKING:
     from gossiper_tools.kvstore.client import KeyValueClient
@@ -96,8 +98,7 @@ def connect(node: str, timeout_seconds: float) -> KeyValueClient:
 Examples:
   kvstore cluster                              # run a local cluster
   kvstore put city Paris && kvstore get city
-  kvstore scan --output json > backup.jsonl
-  kvstore load backup.jsonl
+  kvstore backup monday.jsonl.gz
   nodetool status                              # show the state of each node
 
 \b
@@ -297,7 +298,7 @@ def delete(*, key: str, node: str, timeout_seconds: float, output: str) -> None:
 @kvstore.command(
     epilog=format_examples(
         "kvstore scan --limit 10",
-        "kvstore scan --output json > backup.jsonl",
+        "kvstore scan --output json > rows.jsonl",
         "kvstore scan --tombstones --consistency local",
     )
 )
@@ -327,7 +328,7 @@ def scan(*, limit: int, tombstones: bool, consistency: str, node: str, timeout_s
             print_result(output, row_to_json(row), f"{escape_bytes(row.key)}\t{value}")
 
 
-@kvstore.command(epilog=format_examples("kvstore load backup.jsonl", "zcat backup.jsonl.gz | kvstore load -"))
+@kvstore.command(epilog=format_examples("kvstore load rows.jsonl", "zcat rows.jsonl.gz | kvstore load -"))
 @click.argument("file", type=click.Path(path_type=Path, allow_dash=True))
 @node_options
 @output_option
@@ -343,6 +344,52 @@ def load(*, file: Path, node: str, timeout_seconds: float, output: str) -> None:
     with connect(node, timeout_seconds) as client:
         rows = load_file(client, file)
     print_result(output, {"rows": rows}, f"{rows:,} rows")
+
+
+@kvstore.command(
+    epilog=format_examples(
+        "kvstore backup monday.jsonl.gz", "kubectl exec kvstore-0 -- kvstore backup - > monday.jsonl.gz"
+    )
+)
+@click.argument("file", type=click.Path(path_type=Path, allow_dash=True))
+@node_options
+@output_option
+def backup(*, file: Path, node: str, timeout_seconds: float, output: str) -> None:
+    """Back up all rows of the running cluster to FILE.
+
+    FILE must not exist, and appears only when it is complete. "-" stands for stdout.
+
+    Each row is read from a majority of its replicas. Writes during the backup may or may not be included.
+    """
+    from gossiper_tools.kvstore.backup import STANDARD_STREAM, write_backup
+    from gossiper_tools.progress import open_display
+
+    with (
+        handle_stop_signals(signal.default_int_handler),
+        connect(node, timeout_seconds) as client,
+        open_display(is_output_data=True) as display,
+    ):
+        rows = write_backup(client, file, display)
+    with redirect_stdout(sys.stderr) if file == STANDARD_STREAM else nullcontext():
+        print_result(output, {"rows": rows}, f"Backed up {rows:,} rows")
+
+
+@kvstore.command(epilog=format_examples("kvstore restore monday.jsonl.gz", "kvstore restore monday.jsonl.gz --resume"))
+@click.argument("file", type=click.Path(path_type=Path, allow_dash=True))
+@click.option("--resume", is_flag=True, help="Go on although the cluster has rows. Keys in the backup are overwritten.")
+@node_options
+@output_option
+def restore(*, file: Path, resume: bool, node: str, timeout_seconds: float, output: str) -> None:
+    """Restore a backup into a new cluster of any size.
+
+    The whole FILE is checked before the first write. "-" stands for stdin, and a pipe is first copied to TMPDIR.
+    """
+    from gossiper_tools.kvstore.backup import restore_backup
+    from gossiper_tools.progress import open_display
+
+    with connect(node, timeout_seconds) as client, open_display(is_output_data=True) as display:
+        rows = restore_backup(client, file, display, resume=resume)
+    print_result(output, {"rows": rows}, f"Restored {rows:,} rows")
 
 
 @kvstore.command(epilog=format_examples("kvstore demo"))

@@ -56,7 +56,7 @@ def load_file(client: KeyValueClient, path: Path) -> int:
     rows_written = 0
     try:
         with sys.stdin.buffer if path == Path("-") else path.open("rb") as file:
-            for batch in _split_into_batches(_read_rows(file, path)):
+            for batch in split_into_batches(read_rows(file, path)):
                 client.write(batch)
                 rows_written += len(batch)
     except OSError as error:
@@ -66,7 +66,7 @@ def load_file(client: KeyValueClient, path: Path) -> int:
     return rows_written
 
 
-def _split_into_batches(rows: Iterator[Mutation]) -> Iterator[list[Mutation]]:
+def split_into_batches(rows: Iterator[Mutation]) -> Iterator[list[Mutation]]:
     """Group rows into batches that each fit in one call. If a row is invalid, yield the rows before it and raise."""
     batch: list[Mutation] = []
     batch_bytes = 0
@@ -86,7 +86,7 @@ def _split_into_batches(rows: Iterator[Mutation]) -> Iterator[list[Mutation]]:
         yield batch
 
 
-def _read_rows(file: IO[bytes], path: Path) -> Iterator[Mutation]:
+def read_rows(file: IO[bytes], path: Path) -> Iterator[Mutation]:
     """Yield the mutation of each row in a file."""
     line_number = 0
     while line := file.readline(_LINE_BYTES_MAX + 1):

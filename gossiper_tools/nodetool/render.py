@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import socket
 from collections.abc import Iterable, Mapping, Sequence
@@ -148,11 +147,6 @@ def get_enum_name(message: Message, name: str) -> str | None:
 
 def _round_if_float(value: Any) -> Any:
     return round(value, 6) if isinstance(value, float) else value
-
-
-def should_use_color(stream: TextIO) -> bool:
-    """Return True if ``stream`` is a terminal that supports color and NO_COLOR (no-color.org) is not set."""
-    return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
 def get_terminal_width(stream: TextIO) -> int | None:

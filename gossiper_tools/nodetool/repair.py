@@ -16,16 +16,15 @@ from gossiper_tools.nodetool.errors import (
     UnreachableError,
 )
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.progress import ProgressDisplay, open_display
 from gossiper_tools.nodetool.render import format_bytes, format_count, to_single_line
 from gossiper_tools.nodetool.repair_report import (
     FINAL_STATES,
     SHORT_ID_LENGTH,
     TOKEN_MAX,
-    format_percent,
     get_state_name,
     report_outcome,
 )
+from gossiper_tools.progress import ProgressDisplay, format_percent, open_display
 from peerkit.cli import seconds
 
 if TYPE_CHECKING:
@@ -137,7 +136,7 @@ def follow_repair(
     """
     last_update: RepairUpdate | None = None
     try:
-        with open_display(options) as display:
+        with open_display(is_output_data=options.json) as display:
             show = _UpdateWriter(display, verbose=verbose)
             for update in _read_updates(node, stream):
                 last_update = update

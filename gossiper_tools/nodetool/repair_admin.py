@@ -11,7 +11,6 @@ import click
 from gossiper_tools.nodetool.options import Options, connect, node_command, node_options
 from gossiper_tools.nodetool.render import message_to_dict
 from gossiper_tools.nodetool.repair_report import (
-    format_percent,
     format_range_summaries,
     format_repairs,
     format_schedule,
@@ -19,6 +18,7 @@ from gossiper_tools.nodetool.repair_report import (
     format_throttle,
     schedule_to_json,
 )
+from gossiper_tools.progress import format_percent
 from peerkit.cli import CommandGroup, format_examples
 from peerkit.logs import escape_unprintable
 

@@ -23,6 +23,7 @@ from gossiper_tools.nodetool.render import (
     message_to_dict,
     to_single_line,
 )
+from gossiper_tools.progress import format_percent
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
@@ -67,12 +68,6 @@ def format_duration(seconds: float) -> str:
         return f"{whole_seconds} s"
     hours, minutes = divmod(whole_seconds // 60, 60)
     return f"{hours}:{minutes:02d}:{whole_seconds % 60:02d}" if hours else f"{minutes}:{whole_seconds % 60:02d}"
-
-
-def format_percent(progress: float) -> str:
-    """Format progress as a percentage. It is rounded down, so that 100% only appears on completion."""
-    fraction = min(max(progress, 0.0), 1.0) if math.isfinite(progress) else 0.0
-    return f"{fraction * 100 // 1:.0f}%"
 
 
 def schedule_to_json(schedule: Schedule) -> dict[str, Any]:

@@ -22,7 +22,8 @@ from gossiper_tools.nodetool.render import (
     message_to_dict,
     to_single_line,
 )
-from gossiper_tools.nodetool.repair_report import SHORT_ID_LENGTH, format_percent, format_rough_duration
+from gossiper_tools.nodetool.repair_report import SHORT_ID_LENGTH, format_rough_duration
+from gossiper_tools.progress import format_percent
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:

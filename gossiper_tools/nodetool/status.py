@@ -18,7 +18,6 @@ from gossiper_tools.nodetool.render import (
     format_table,
     get_terminal_width,
     message_to_dict,
-    should_use_color,
 )
 from gossiper_tools.nodetool.ring import (
     format_replication_factor,
@@ -26,6 +25,7 @@ from gossiper_tools.nodetool.ring import (
     partition_counts_to_json,
     ring_state_to_json,
 )
+from gossiper_tools.progress import should_use_color
 from peerkit.cli import seconds
 from peerkit.logs import escape_unprintable
 

@@ -20,7 +20,6 @@ from gossiper_tools.nodetool.errors import (
     UnreachableError,
 )
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.progress import ProgressDisplay, open_display
 from gossiper_tools.nodetool.render import format_count, format_endpoints, to_single_line
 from gossiper_tools.nodetool.ring import (
     describe_wait,
@@ -28,6 +27,7 @@ from gossiper_tools.nodetool.ring import (
     format_partition_numbers,
     list_unadopted_members,
 )
+from gossiper_tools.progress import ProgressDisplay, open_display
 from peerkit.cli import seconds
 from peerkit.logs import escape_unprintable
 
@@ -87,7 +87,7 @@ def _show_progress(options: Options, timeout_seconds: float, continuation: str) 
         BrokenPipeError: The output pipe was closed.
         OutputError: The output cannot be written.
     """
-    with open_display(options) as display:
+    with open_display(is_output_data=options.json) as display:
         progress = _HandoffProgress(display)
         try:
             yield progress

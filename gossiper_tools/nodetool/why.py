@@ -10,7 +10,8 @@ import click
 
 from gossiper_tools.nodetool.errors import ExitStatus
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.render import get_terminal_width, message_to_dict, should_use_color
+from gossiper_tools.nodetool.render import get_terminal_width, message_to_dict
+from gossiper_tools.progress import should_use_color
 from peerkit.logs import escape_unprintable
 
 _VERDICT_COLORS: Final = {"UP": "green", "DOWN": "red"}

@@ -59,7 +59,7 @@ def load(path: Path, recorder: RecordingClient | None = None) -> RecordingClient
     return recorder
 
 
-COMMANDS = ["serve", "cluster", "put", "get", "delete", "scan", "load", "demo"]
+COMMANDS = ["serve", "cluster", "put", "get", "delete", "scan", "load", "backup", "restore", "demo"]
 
 
 @pytest.mark.parametrize("command", COMMANDS)

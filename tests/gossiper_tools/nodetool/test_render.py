@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossiper_tools.nodetool import render
+from gossiper_tools.progress import should_use_color
 from peerkit.cli import format_json_line
 from peerkit.logs import escape_unprintable, format_rfc3339
 
@@ -114,12 +115,12 @@ class FakeTerminal(io.StringIO):
 def test_color_is_used_only_on_a_terminal_without_no_color(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setenv("TERM", "xterm")
-    assert render.should_use_color(FakeTerminal())
-    assert not render.should_use_color(io.StringIO())
+    assert should_use_color(FakeTerminal())
+    assert not should_use_color(io.StringIO())
     monkeypatch.setenv("COLUMNS", "97")
     assert (render.get_terminal_width(FakeTerminal()), render.get_terminal_width(io.StringIO())) == (97, None)
     monkeypatch.setenv("TERM", "dumb")
-    assert not render.should_use_color(FakeTerminal())
+    assert not should_use_color(FakeTerminal())
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("NO_COLOR", "1")
-    assert not render.should_use_color(FakeTerminal())
+    assert not should_use_color(FakeTerminal())

@@ -48,7 +48,7 @@ from antientropy.repair.models import FlowPreview, RepairFault, RepairOptions, R
 from antientropy.v1 import admin_pb2, admin_pb2_grpc
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc
-from gossiper_tools.nodetool import progress
+from gossiper_tools import progress
 
 TIMESTAMP_PATTERN = r"\[\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}\] "
 

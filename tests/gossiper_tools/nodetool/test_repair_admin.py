@@ -27,7 +27,8 @@ from antientropy.repair.models import RangeSummary, RepairState, ScheduledRange
 from antientropy.repair.rpc.throttle import Throttle
 from antientropy.v1 import admin_pb2 as pb
 from gossiper_tools.nodetool import repair_report
-from gossiper_tools.nodetool.repair_report import format_duration, format_percent, format_range, format_rough_duration
+from gossiper_tools.nodetool.repair_report import format_duration, format_range, format_rough_duration
+from gossiper_tools.progress import format_percent
 
 Run = Callable[..., Awaitable[CommandResult]]
 

@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, TextIO
 
 import click
-
-from gossiper_tools.nodetool.options import Options
-from gossiper_tools.nodetool.render import should_use_color
-from gossiper_tools.nodetool.repair_report import format_percent
 
 #: The interval between periodic progress lines, which replace the progress bar when the output is redirected.
 PROGRESS_INTERVAL_SECONDS: Final = 10.0
 #: The minimum terminal width at which the elapsed time is shown next to the progress bar.
 _WIDE_BAR_COLUMNS_MIN: Final = 72
+
+
+def format_percent(progress: float) -> str:
+    """Format progress as a percentage. It is rounded down, so that 100% only appears on completion."""
+    fraction = min(max(progress, 0.0), 1.0) if math.isfinite(progress) else 0.0
+    return f"{fraction * 100 // 1:.0f}%"
+
+
+def should_use_color(stream: TextIO) -> bool:
+    """Return True if ``stream`` is a terminal that supports color and NO_COLOR (no-color.org) is not set."""
+    return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
 def add_timestamp(message: str, timestamp: datetime) -> str:
@@ -64,15 +72,15 @@ class ProgressDisplay:
 
 
 @contextmanager
-def open_display(options: Options) -> Iterator[ProgressDisplay]:
-    """Open the display that suits the output streams. With ``--output json``, progress goes to standard error.
+def open_display(*, is_output_data: bool) -> Iterator[ProgressDisplay]:
+    """Open the display that suits the output streams. With ``is_output_data``, all progress goes to standard error.
 
     Yields:
         The display. Its progress bar is erased afterward.
     """
 
     def echo(line: str) -> None:
-        click.echo(line, err=options.json)
+        click.echo(line, err=is_output_data)
 
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         yield ProgressDisplay(echo, None, has_periodic_lines=True)
@@ -101,6 +109,6 @@ def open_display(options: Options) -> Iterator[ProgressDisplay]:
             bar.update(task, completed=fraction, description=phase, percent=format_percent(fraction), amounts=amounts)
             live.update(Group(bar, Text(activity, style="dim", no_wrap=True, overflow="ellipsis")))
 
-        is_redirected = not options.json and not sys.stdout.isatty()
+        is_redirected = not is_output_data and not sys.stdout.isatty()
         write_line = echo if is_redirected else lambda line: console.print(line, markup=False)
         yield ProgressDisplay(write_line, update_bar, has_periodic_lines=is_redirected)
