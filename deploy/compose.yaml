@@ -13,18 +13,18 @@ services:
   one:
     <<: *node
     hostname: one
-    command: kvstore serve --data-dir /data --listen-peers 0.0.0.0:7000 --advertise one:7000 --listen-clients one:9042 --listen-web one:7300 --seeds one:7000,two:7000
+    command: kvstore serve --data-dir /data --listen 0.0.0.0:7000 --advertise one:7000 --listen-clients one:9042 --listen-web one:7300 --seeds one:7000,two:7000
     ports: ["127.0.0.1:9042:9042", "127.0.0.1:7300:7300"]
     volumes: [one:/data]
   two:
     <<: *node
     hostname: two
-    command: kvstore serve --data-dir /data --listen-peers 0.0.0.0:7000 --advertise two:7000 --listen-clients two:9042 --seeds one:7000,two:7000
+    command: kvstore serve --data-dir /data --listen 0.0.0.0:7000 --advertise two:7000 --listen-clients two:9042 --seeds one:7000,two:7000
     volumes: [two:/data]
   three:
     <<: *node
     hostname: three
-    command: kvstore serve --data-dir /data --listen-peers 0.0.0.0:7000 --advertise three:7000 --listen-clients three:9042 --seeds one:7000,two:7000
+    command: kvstore serve --data-dir /data --listen 0.0.0.0:7000 --advertise three:7000 --listen-clients three:9042 --seeds one:7000,two:7000
     volumes: [three:/data]
 
 volumes: {one: {}, two: {}, three: {}}

@@ -58,7 +58,7 @@ spec:
             - kvstore
             - serve
             - --data-dir=/data
-            - --listen-peers=0.0.0.0:7000
+            - --listen=0.0.0.0:7000
             - --advertise=$(POD_NAME).kvstore.$(POD_NAMESPACE).svc:7000
             - --seeds=dns:kvstore:7000
             - --listen-clients=0.0.0.0:9042

@@ -131,6 +131,12 @@ def seconds(text: str) -> float:
     )
 
 
+def split_commas(_context: click.Context, _parameter: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
+    """Return the items of an option that can be repeated, and whose values are comma-separated lists."""
+    # Empty items are kept and fail validation. Otherwise `-hosts "$UNSET"` would select all hosts.
+    return tuple(item.strip() for value in values for item in value.split(","))
+
+
 def run_command(
     command: click.Command, name: str, args: Sequence[str] | None = None, *, errors: tuple[type[Exception], ...] = ()
 ) -> int:

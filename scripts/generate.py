@@ -28,7 +28,7 @@ them, and then lists all of them.
 
 ## Collect the metrics
 
-Start a node with `kvstore serve --listen-web 7300` or `gossiper run --web 7300`. It serves its metrics at
+Start a node with `kvstore serve --listen-web 7300` or `gossiper run --listen-web 7300`. It serves its metrics at
 <http://127.0.0.1:7300/metrics>, together with the standard `process_...` metrics. If Prometheus runs on the same
 machine, add this job to `prometheus.yml`:
 
@@ -68,7 +68,7 @@ Import [dashboard.json](monitoring/dashboard.json) into Grafana, and add [alerts
 errors, overdue jobs, overdue repairs and lost partitions. Each alert's description names the next step.
 
 `GossiperJobOverdue` fires when a periodic job has been [overdue](nodetool.md#check-the-jobs) for more than five
-minutes. Every member reports all jobs, so one `gossiper run --web 7300` in the cluster is enough for it. That member
+minutes. Every member reports all jobs, so one `gossiper run --listen-web 7300` in the cluster is enough. That member
 also keeps reporting while all workers are down, even after a restart with its disk."""
 METRICS_FOOTER = """
 ## Limits

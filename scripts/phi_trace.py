@@ -52,7 +52,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
 
 def start_child(stack: ExitStack, seed: str) -> subprocess.Popen[bytes]:
     """Start a member in a child process, which is killed when ``stack`` closes."""
-    command = [sys.executable, "-m", "gossiper", "run", "--cluster-name=phi", "--listen=127.0.0.1:0", f"--seed={seed}"]
+    command = [sys.executable, "-m", "gossiper", "run", "--cluster-name=phi", "--listen=127.0.0.1:0", f"--seeds={seed}"]
     child = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
     stack.callback(child.kill)
     return child

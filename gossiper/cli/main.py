@@ -22,6 +22,7 @@ from peerkit.cli import (
     output_option,
     print_result,
     run_command,
+    split_commas,
 )
 from peerkit.logs import format_rfc3339
 from peerkit.settings import SettingsError, build, read_toml
@@ -41,7 +42,7 @@ Exit status:
 Examples:
   gossiper run --cluster-name demo --listen 127.0.0.1:7000
   gossiper secret
-  gossiper generation show --data ./data
+  gossiper generation show --data-dir ./data
   gossiper tls --help
 """,
 )
@@ -72,7 +73,7 @@ def _parse_endpoint_option(ctx: click.Context, param: click.Parameter, text: str
     epilog="""\b
 Examples:
   gossiper run --cluster-name demo --listen 127.0.0.1:7000
-  gossiper run --cluster-name demo --listen 127.0.0.1:0 --seed 127.0.0.1:7000
+  gossiper run --cluster-name demo --listen 127.0.0.1:0 --seeds 127.0.0.1:7000
   gossiper run --config node.toml --output json | jq .event
 
 \b
@@ -93,21 +94,22 @@ A configuration file can contain any setting of gossiper.GossipConfig:
     metavar="FILE",
     help="TOML configuration file. Command-line options override it.",
 )
-@click.option("--cluster-name", metavar="NAME", help="Cluster name. Nodes with a different name are rejected.")
+@click.option(
+    "--cluster-name", "--cluster", metavar="NAME", help="Cluster name. Nodes with a different name are rejected."
+)
 @click.option("--listen", metavar="HOST:PORT", help="Address to listen on for gossip. Port 0 selects a free port.")
 @click.option(
     "--advertise", metavar="HOST:PORT", help="Address to advertise to other members, if it differs from --listen."
 )
 @click.option(
-    "--seed",
-    "seeds",
+    "--seeds",
     multiple=True,
-    metavar="HOST:PORT",
-    help="Seed node to contact first. May be repeated. Also accepts file:PATH, dns:NAME:PORT or srv:NAME.",
+    callback=split_commas,
+    metavar="HOST:PORT,...",
+    help="Seed nodes to contact first. Also accepts file:PATH, dns:NAME:PORT or srv:NAME.",
 )
 @click.option(
-    "--data",
-    "data_dir",
+    "--data-dir",
     type=click.Path(path_type=Path, file_okay=False),
     metavar="DIR",
     help="Directory that stores the node's identity. Without it, each start creates a new node.",
@@ -120,7 +122,7 @@ A configuration file can contain any setting of gossiper.GossipConfig:
     callback=_parse_states,
     help="Publish an application state. May be repeated.",
 )
-@click.option("--interval", "interval_seconds", type=float, metavar="SECONDS", help="Gossip interval.  [default: 1]")
+@click.option("--interval-seconds", type=float, metavar="SECONDS", help="Gossip interval.  [default: 1]")
 @click.option(
     "--secret-file",
     type=Path,
@@ -141,7 +143,7 @@ A configuration file can contain any setting of gossiper.GossipConfig:
     help="Roles for SPIFFE ids issued by another tool. Ids that are not listed get no role.",
 )
 @click.option(
-    "--web",
+    "--listen-web",
     metavar="[HOST:]PORT",
     callback=_parse_endpoint_option,
     help="Serve the status page and /metrics at http://127.0.0.1:PORT/.",
@@ -149,8 +151,9 @@ A configuration file can contain any setting of gossiper.GossipConfig:
 @click.option(
     "--web-hosts",
     multiple=True,
-    metavar="NAME",
-    help="Also serve the page under this host name. May be repeated.",
+    callback=split_commas,
+    metavar="NAME,...",
+    help="Also serve the page under these host names.",
 )
 @log_options("warning")
 @output_option
@@ -160,7 +163,7 @@ def run(
     /,
     *,
     file: Path | None,
-    web: str | None,
+    listen_web: str | None,
     log_level: str,
     log_format: str,
     output: str,
@@ -177,7 +180,7 @@ def run(
     )
     from gossiper.cli.run import run_member  # noqa: PLC0415 - importing gRPC would slow down --help
 
-    run_member(config, web=web, as_json=output == "json")
+    run_member(config, web=listen_web, as_json=output == "json")
 
 
 def load_config(file: Path | None, options: Mapping[str, Any], option_names: Mapping[str, str]) -> GossipConfig:
@@ -223,8 +226,7 @@ def secret(*, output: str) -> None:
 # -- generation -------------------------------------------------------------------------------------------------------
 
 _data_option = click.option(
-    "--data",
-    "data_dir",
+    "--data-dir",
     required=True,
     type=click.Path(path_type=Path, exists=True, file_okay=False),
     metavar="DIR",
@@ -232,12 +234,12 @@ _data_option = click.option(
 )
 
 
-@gossiper.group(cls=CommandGroup, epilog=format_examples("gossiper generation show --data ./data"))
+@gossiper.group(cls=CommandGroup, epilog=format_examples("gossiper generation show --data-dir ./data"))
 def generation() -> None:
     """Show or reset the identity of a stopped node."""
 
 
-@generation.command("show", epilog=format_examples("gossiper generation show --data ./data"))
+@generation.command("show", epilog=format_examples("gossiper generation show --data-dir ./data"))
 @_data_option
 @output_option
 def show_command(*, data_dir: Path, output: str) -> None:
@@ -251,7 +253,7 @@ def show_command(*, data_dir: Path, output: str) -> None:
     print_result(output, content, f"generation: {identity.generation} ({start_time})\nhost id:    {identity.host_id}")
 
 
-@generation.command("reset", epilog=format_examples("gossiper generation reset --data ./data"))
+@generation.command("reset", epilog=format_examples("gossiper generation reset --data-dir ./data"))
 @_data_option
 @output_option
 def reset_command(*, data_dir: Path, output: str) -> None:

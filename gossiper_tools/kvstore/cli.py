@@ -91,7 +91,6 @@ def connect(node: str, timeout_seconds: float) -> KeyValueClient:
 
 @click.group(
     cls=CommandGroup,
-    context_settings={"help_option_names": ["-h", "--help"]},
     epilog="""\b
 Examples:
   kvstore cluster                              # run a local cluster
@@ -131,7 +130,10 @@ def _build_setting_option(setting: Field[Any]) -> Callable[[_F], _F]:
         help_text += f"  [default: {default}]"
     option_type = {"int": int, "int | None": int, "float": float}.get(str(setting.type), str)
     multiple = setting.default == ()
-    return click.option(name, metavar=setting.metadata["metavar"], type=option_type, multiple=multiple, help=help_text)
+    names = (name, "--cluster") if setting.name == "cluster_name" else (name,)
+    return click.option(
+        *names, metavar=setting.metadata["metavar"], type=option_type, multiple=multiple, help=help_text
+    )
 
 
 @kvstore.command(
@@ -139,7 +141,7 @@ def _build_setting_option(setting: Field[Any]) -> Callable[[_F], _F]:
 The TOML file uses the option names, with underscores instead of dashes:
   cluster_name = "orders"
   data_dir = "/var/lib/kvstore"
-  listen_peers = "10.0.0.1:7000"
+  listen = "10.0.0.1:7000"
   seeds = ["10.0.0.1:7000", "10.0.0.2:7000"]
   [gossip]                        # any other setting of gossiper.GossipConfig
   acceptable_pause_seconds = 5
@@ -192,7 +194,7 @@ Node i uses these ports for peers (and nodetool) and for clients:
 \b
 Examples:
   kvstore cluster --nodes 5
-  kvstore cluster --data ./cluster
+  kvstore cluster --data-dir ./cluster
   kvstore cluster --base-port 0""",
 )
 @click.option(
@@ -204,7 +206,7 @@ Examples:
     help="Number of nodes.",
 )
 @click.option(
-    "--data",
+    "--data-dir",
     "data_dir",
     type=click.Path(path_type=Path, file_okay=False),
     metavar="DIR",

@@ -59,11 +59,11 @@ class KvStoreConfig:
     Args:
         data_dir: The directory for the rows, the gossip generation and the host ID. It is created if necessary.
         cluster_name: The name of the cluster. Nodes with a different name are rejected.
-        listen_peers: The ``host:port`` to listen on for peers and nodetool. Port 0 selects a free port.
+        listen: The ``host:port`` to listen on for peers and nodetool. Port 0 selects a free port.
         listen_clients: The ``host:port`` to listen on for clients.
         listen_web: The ``[host:]port`` on which to serve the status page and ``/metrics``, or None to disable both.
         web_hosts: Further host names under which ``listen_web`` may be requested, such as that of a reverse proxy.
-        advertise: The address at which other nodes reach this one, if it differs from ``listen_peers``.
+        advertise: The address at which other nodes reach this one, if it differs from ``listen``.
         seeds: The peers to contact at startup, each as ``host:port``, ``file:PATH``, ``dns:NAME:PORT`` or
             ``srv:NAME``. Without seeds, the node starts a new cluster.
         replace: The host ID or address of a dead node that this node replaces.
@@ -94,7 +94,7 @@ class KvStoreConfig:
     Example:
         >>> from pathlib import Path
         >>> from gossiper_tools.kvstore import KvStoreConfig
-        >>> config = KvStoreConfig(data_dir=Path("data"), listen_peers="127.0.0.2:7000", seeds=("127.0.0.1:7000",))
+        >>> config = KvStoreConfig(data_dir=Path("data"), listen="127.0.0.2:7000", seeds=("127.0.0.1:7000",))
         >>> config.listen_clients
         '127.0.0.1:9042'
     """
@@ -103,7 +103,7 @@ class KvStoreConfig:
         metadata={"metavar": "DIR", "help": "Directory for the node's data, created if necessary. Required."}
     )
     cluster_name: str = _setting(CLUSTER_NAME, "NAME", "Name of the cluster. Nodes with another name are rejected.")
-    listen_peers: str = _setting(
+    listen: str = _setting(
         f"127.0.0.1:{PEERS_PORT}", "HOST:PORT", "Address for other nodes and nodetool. Port 0 selects a free port."
     )
     listen_clients: str = _setting(f"127.0.0.1:{CLIENTS_PORT}", "HOST:PORT", "Address to listen on for clients.")
@@ -113,7 +113,7 @@ class KvStoreConfig:
     web_hosts: tuple[str, ...] = _setting(
         (), "NAME,...", "Also serve the page under these host names. *.example.com covers a domain."
     )
-    advertise: str | None = _setting(None, "HOST:PORT", "Address that other nodes connect to, if not --listen-peers.")
+    advertise: str | None = _setting(None, "HOST:PORT", "Address that other nodes connect to, if not --listen.")
     seeds: tuple[str, ...] = _setting(
         (),
         "HOST:PORT,...",
@@ -200,7 +200,7 @@ class KvStoreConfig:
 
     def _find_listener_errors(self) -> list[str]:
         errors = []
-        keys_by_endpoint: dict[str, str] = {self.listen_peers: "listen_peers"}  # GossipConfig validates listen_peers.
+        keys_by_endpoint: dict[str, str] = {self.listen: "listen"}  # GossipConfig validates listen.
         for key in ("listen_clients", "listen_web"):
             address: str | None = getattr(self, key)
             if address is None or (key == "listen_web" and is_port(address)):
@@ -246,16 +246,12 @@ class KvStoreConfig:
         """
         from gossiper import GossipConfig
 
-        shared_names = ("cluster_name", "advertise", "seeds", "web_hosts", "interval_seconds")
+        shared_names = ("cluster_name", "listen", "advertise", "seeds", "web_hosts", "interval_seconds")
         values: dict[str, object] = {name: getattr(self, name) for name in shared_names} | copy_security_settings(self)
-        origins = {**{name: name for name in values}, "listen": "listen_peers"}
-        values |= {
-            "listen": self.listen_peers,
-            "data_dir": self.data_dir / "gossip",
-        }
-        settings_by_key = {**origins, "data_dir": "data_dir"}
+        origins = {name: name for name in values}
+        values["data_dir"] = self.data_dir / "gossip"
         if errors := [
-            f"gossip: {key}: cannot be set here; use the top-level setting {settings_by_key[key]}"
+            f"gossip: {key}: cannot be set here; use the top-level setting {key}"
             for key in self.gossip
             if key in values
         ]:

@@ -69,7 +69,7 @@ class KvStoreNode:
         >>> config = KvStoreConfig(
         ...     data_dir=Path("data"),
         ...     replication_factor=1,
-        ...     listen_peers="127.0.0.1:0",
+        ...     listen="127.0.0.1:0",
         ...     listen_clients="127.0.0.1:0",
         ... )
         >>> async def main():

@@ -173,7 +173,9 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             help="Host of the node.  [default: this machine]",
             **common_kwargs,
         ),
-        click.option("--cluster", metavar="NAME", help="Find a local member of this cluster.", **common_kwargs),
+        click.option(
+            "--cluster", "--cluster-name", metavar="NAME", help="Find a local member of this cluster.", **common_kwargs
+        ),
     ):
         command = option(command)
     return command

@@ -225,7 +225,7 @@ def format_ring(view: DescribeRingResponse, partitions: Sequence[Partition]) -> 
     "nodetool ring", "nodetool ring --unsettled", "nodetool ring --output json | jq '.partitions[7].replicas'"
 )
 @click.argument("keyspace", default="")
-@click.option("-u", "--unsettled", is_flag=True, help="Show only partitions that are moving or have a node down.")
+@click.option("--unsettled", is_flag=True, help="Show only partitions that are moving or have a node down.")
 def ring(options: Options, keyspace: str, *, unsettled: bool) -> None:
     """Show the owners of each partition.
 

@@ -64,7 +64,7 @@ def test_three_hosts_share_a_secret_and_report_a_mismatch(guide: PageRunner, mon
         command, documented = guide.take("other-secret")
         # The parentheses start a real process, whose output also has the warnings that pytest would capture.
         assert_output_matches(documented, guide.execute(f"({command})")[1])
-        join = "gossiper run --cluster-name kvstore --listen 10.0.0.4:7000 --seed 10.0.0.1:7000"
+        join = "gossiper run --cluster-name kvstore --listen 10.0.0.4:7000 --seeds 10.0.0.1:7000"
         status, output = guide.execute(f"{join} --secret-file other-secret")
         assert status == 1
         assert "another secret" in output

@@ -38,7 +38,7 @@ from peerkit.tls.credentials import is_loopback
 
 WAIT_SECONDS = 30.0
 COMMAND = (sys.executable, "-m", "gossiper", "run")
-LOCAL_OPTIONS = ("--cluster-name", "test", "--listen", "127.0.0.1:0", "--interval", "0.1")
+LOCAL_OPTIONS = ("--cluster-name", "test", "--listen", "127.0.0.1:0", "--interval-seconds", "0.1")
 
 
 @dataclass(frozen=True)
@@ -77,9 +77,9 @@ def test_help_has_examples(run: CommandRunner, command: tuple[str, ...]) -> None
     ("arguments", "pattern"),
     [
         ("rum", "'rum'.*'run'.*'gossiper --help'"),
-        ("generation show", "'--data'.*'gossiper generation show --help'"),
+        ("generation show", "'--data-dir'.*'gossiper generation show --help'"),
         ("run --set role", "'--set'.*KEY=VALUE.*'role'.*'gossiper run --help'"),
-        ("run --web x", "'--web'.*'x'.*host:port.*'gossiper run --help'"),
+        ("run --listen-web x", "'--listen-web'.*'x'.*host:port.*'gossiper run --help'"),
         ("run --config /none.toml", "/none.toml: .*No such file"),
     ],
 )
@@ -97,21 +97,21 @@ def assert_error_lines(stderr: str, *patterns: str) -> None:
 
 def test_all_config_errors_are_reported_with_their_option_or_file(run: CommandRunner, tmp_path: Path) -> None:
     assert_error_lines(
-        run("run", "--listen", "foo", "--interval", "0", "--seed", "bar").err,
+        run("run", "--listen", "foo", "--interval-seconds", "0", "--seeds", "127.0.0.1:1,bar").err,
         "--cluster-name: .*required",
         "--listen: .*'foo'",
-        "--seed: .*'bar'",
-        r"--interval: .*0\.0",
+        "--seeds: .*'bar'",
+        r"--interval-seconds: .*0\.0",
     )
     file = tmp_path / "node.toml"
     file.write_text('cluster_name = 7\nlisten = "127.0.0.1:0"\nphi_treshold = 8\nrack = ""\n')
     path = re.escape(str(file))
     assert_error_lines(
-        run("run", "--config", str(file), "--interval", "0").err,
+        run("run", "--config", str(file), "--interval-seconds", "0").err,
         f"{path}: cluster_name: .*7",
         f"{path}: phi_treshold: .*phi_threshold",
         f"{path}: rack: .*non-empty",
-        r"--interval: .*0\.0",
+        r"--interval-seconds: .*0\.0",
     )
 
 
@@ -141,7 +141,7 @@ def data_dir(tmp_path: Path) -> Path:
 
 
 def test_generation_show_prints_the_identity(run: CommandRunner, data_dir: Path) -> None:
-    command = ("generation", "show", "--data", str(data_dir))
+    command = ("generation", "show", "--data-dir", str(data_dir))
     assert run(*command).out.splitlines() == [
         "generation: 1700000000 (2023-11-14T22:13:20.000Z)",
         "host id:    00000000-0000-4000-8000-000000000001",
@@ -171,8 +171,11 @@ def test_corrupt_identity_is_reported_and_can_be_reset(run: CommandRunner, data_
         os.mkfifo(file)
     else:
         file.write_bytes(file.read_bytes().replace(b"17", b"18"))
-    reset = f"gossiper generation reset --data {data_dir}"
-    for command in (("generation", "show", "--data", str(data_dir)), ("run", *LOCAL_OPTIONS, "--data", str(data_dir))):
+    reset = f"gossiper generation reset --data-dir {data_dir}"
+    for command in (
+        ("generation", "show", "--data-dir", str(data_dir)),
+        ("run", *LOCAL_OPTIONS, "--data-dir", str(data_dir)),
+    ):
         result = run(*command)
         assert (result.status, result.err.count("\n")) == (1, 1)
         assert reset in result.err
@@ -313,7 +316,9 @@ async def test_members_discover_each_other_and_appear_in_nodetool_status(tmp_pat
         first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS))
         started = await first.wait_for_line(event="started")
         second = await stack.enter_async_context(
-            spawn_member(*LOCAL_OPTIONS, "--seed", started["endpoint"], "--data", str(tmp_path), "--set", "role=db")
+            spawn_member(
+                *LOCAL_OPTIONS, "--seeds", started["endpoint"], "--data-dir", str(tmp_path), "--set", "role=db"
+            )
         )
         other = await second.wait_for_line(event="started")
         joined = await first.wait_for_line(event="joined", endpoint=other["endpoint"])
@@ -339,7 +344,7 @@ async def test_killed_process_is_convicted_and_paused_process_recovers() -> None
         first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS))
         seed = (await first.wait_for_line(event="started"))["endpoint"]
         killed, stopped = [
-            await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS, "--seed", seed)) for _ in range(2)
+            await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS, "--seeds", seed)) for _ in range(2)
         ]
         endpoints = [(await child.wait_for_line(event="started"))["endpoint"] for child in (killed, stopped)]
         for endpoint in endpoints:
@@ -362,7 +367,7 @@ async def test_member_removed_while_down_is_a_member_after_a_restart(tmp_path: P
     async with AsyncExitStack() as stack:
         first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS))
         started = await first.wait_for_line(event="started")
-        victim_arguments = (*LOCAL_OPTIONS, "--seed", started["endpoint"], "--data", str(tmp_path))
+        victim_arguments = (*LOCAL_OPTIONS, "--seeds", started["endpoint"], "--data-dir", str(tmp_path))
         killed = await stack.enter_async_context(spawn_member(*victim_arguments))
         endpoint = (await killed.wait_for_line(event="started"))["endpoint"]
         await first.wait_for_line(event="alive", endpoint=endpoint)
@@ -384,7 +389,7 @@ async def test_second_signal_exits_immediately(tmp_path: Path) -> None:
     settings.write_text("shutdown_grace_seconds = 600\nrpc_timeout_seconds = 600\nphi_threshold = 1000\n")
     async with spawn_member("--config", str(settings), *LOCAL_OPTIONS) as waiting_member:
         started = await waiting_member.wait_for_line(event="started")
-        async with spawn_member(*LOCAL_OPTIONS, "--seed", started["endpoint"]) as frozen:
+        async with spawn_member(*LOCAL_OPTIONS, "--seeds", started["endpoint"]) as frozen:
             await waiting_member.wait_for_line(event="alive")
             frozen.process.send_signal(signal.SIGSTOP)
             waiting_member.process.send_signal(signal.SIGINT)
@@ -395,7 +400,7 @@ async def test_second_signal_exits_immediately(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("option", ["--listen", "--web"])
+@pytest.mark.parametrize("option", ["--listen", "--listen-web"])
 async def test_port_in_use_is_reported_in_one_line(option: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         busy_address = f"127.0.0.1:{listener.getsockname()[1]}"
@@ -422,7 +427,7 @@ async def test_member_exits_when_its_stdout_reader_is_closed_or_blocked(reader: 
     async with spawn_member(*LOCAL_OPTIONS, "--listen", endpoint, stdout=write) as unread_member:
         os.close(write)
         if reader == "hangs":
-            async with spawn_member(*LOCAL_OPTIONS, "--seed", endpoint) as other:
+            async with spawn_member(*LOCAL_OPTIONS, "--seeds", endpoint) as other:
                 await other.wait_for_line(event="alive", endpoint=endpoint)
             unread_member.process.terminate()
         status, stderr = await unread_member.wait_for_exit()

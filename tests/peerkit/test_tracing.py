@@ -25,7 +25,7 @@ async def test_client_requests_and_repairs_create_spans(tmp_path: Path, monkeypa
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "get_tracer", provider.get_tracer)  # The global provider can be set only once.
-    listeners: Any = dict.fromkeys(("listen_peers", "listen_clients"), "127.0.0.1:0")
+    listeners: Any = dict.fromkeys(("listen", "listen_clients"), "127.0.0.1:0")
     config = KvStoreConfig(data_dir=tmp_path, replication_factor=1, repair_period_seconds=0, **listeners)
     async with (
         KvStoreNode(config) as node,

@@ -72,7 +72,7 @@ def test_nodes_in_docker_find_each_other(monkeypatch: pytest.MonkeyPatch) -> Non
     image = (DEPLOY / "Dockerfile").read_text()
     for name, service in SERVICES.items():
         config = parse_serve_command(shlex.split(service["command"]), monkeypatch)
-        assert config.listen_peers == "0.0.0.0:7000", "a bare nodetool connects to 127.0.0.1:7000"
+        assert config.listen == "0.0.0.0:7000", "a bare nodetool connects to 127.0.0.1:7000"
         assert (config.advertise, service["hostname"]) == (f"{name}:7000", name)
         assert {seed.partition(":")[0] for seed in config.seeds} < set(SERVICES)
         assert service["volumes"] == [f"{name}:{config.data_dir}"]
@@ -102,7 +102,7 @@ def test_nodes_in_kubernetes_find_each_other(monkeypatch: pytest.MonkeyPatch) ->
     config = parse_serve_command(argv, monkeypatch)
     name, ports = service["metadata"]["name"], {port["name"]: port["containerPort"] for port in CONTAINER["ports"]}
     assert ports == {port["name"]: port["port"] for port in service["spec"]["ports"]}
-    listeners = {"peers": config.listen_peers, "clients": config.listen_clients, "web": config.listen_web or ""}
+    listeners = {"peers": config.listen, "clients": config.listen_clients, "web": config.listen_web or ""}
     assert ports == {key: parse_endpoint(endpoint)[1] for key, endpoint in listeners.items()}
     assert config.advertise == f"kvstore-1.{name}.shop.svc:{ports['peers']}"
     assert list(parse_entries(config.seeds)) == [f"dns:{name}:{ports['peers']}"]
@@ -134,7 +134,7 @@ def test_systemd_unit_and_node_settings_are_valid(
     program, *argv = re.findall(r"(?m)^ExecStart=(.*)", unit)[0].split()
     config = parse_serve_command(["kvstore", *(str(paths.get(word, word)) for word in argv)], monkeypatch)
     assert_uses_secret(config, secret_file)
-    assert f"nodetool -h {config.listen_peers.removesuffix(':7000')} --secret-file {source} " in read_page("systemd.md")
+    assert f"nodetool -h {config.listen.removesuffix(':7000')} --secret-file {source} " in read_page("systemd.md")
     assert str(config.data_dir) == "/var/lib/" + re.findall(r"(?m)^StateDirectory=(.*)", unit)[0]
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not installed")

@@ -87,7 +87,7 @@ class Installation:
     @contextmanager
     def run_cluster(self, data: Path, *options: str, **variables: str) -> Iterator[dict[str, Any]]:
         """Run ``kvstore cluster`` and yield its description. Afterwards, check that no node logged an error."""
-        options = ("--base-port=0", "--interval-seconds=0.2", "--output=json", f"--data={data}", *options)
+        options = ("--base-port=0", "--interval-seconds=0.2", "--output=json", f"--data-dir={data}", *options)
         with subprocess.Popen(
             [self.directory / "bin" / "kvstore", "cluster", *options],
             cwd=self.directory,
@@ -236,7 +236,7 @@ def test_command_without_arguments_prints_its_usage(lowest: Installation, comman
 @pytest.mark.parametrize(
     ("command", "status", "keyword"),
     [
-        ("gossiper run --interval soon", 2, "soon"),
+        ("gossiper run --interval-seconds soon", 2, "soon"),
         ("gossiper run --cluster-name c --plaintext --listen 192.0.2.1:7000", 1, "192.0.2.1"),
         ("kvstore get", 2, "KEY"),
         ("kvstore get city --node 127.0.0.1:1", 5, "127.0.0.1:1"),

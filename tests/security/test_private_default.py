@@ -317,7 +317,7 @@ def choice(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> s
 @pytest.mark.slow
 def test_kvstore_listeners_beyond_loopback_need_a_choice(choice: str, node_factory: NodeFactory) -> None:
     listeners: list[dict[str, Any]] = [
-        {"listen_peers": "0.0.0.0:7001", "advertise": "127.0.0.1:7001"},
+        {"listen": "0.0.0.0:7001", "advertise": "127.0.0.1:7001"},
         {"advertise": "192.0.2.1:7001"},
         {"listen_clients": "0.0.0.0:7002"},
     ]

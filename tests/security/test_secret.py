@@ -220,7 +220,7 @@ async def test_gossiper_run_joins_however_the_secret_is_given(
 ) -> None:
     config = tmp_path / "node.toml"
     config.write_text(f'secret = "{SECRET}"' if "secret" in given_secret else "")
-    options = ["--config", str(config), "--cluster-name", "shop", "--listen", "127.0.0.1:0", "--seed", seed.endpoint]
+    options = ["--config", str(config), "--cluster-name", "shop", "--listen", "127.0.0.1:0", "--seeds", seed.endpoint]
     if "secret_file" in given_secret:
         options += ["--secret-file", str(given_secret["secret_file"])]
     process = await asyncio.create_subprocess_exec(sys.executable, "-m", "gossiper", "run", *options)
@@ -302,7 +302,7 @@ async def test_all_services_of_a_node_use_the_secret_that_it_read_first(tmp_path
     os.write(writer, SECRET.encode())
     os.close(writer)
     with os.fdopen(reader):
-        listeners = dict.fromkeys(("listen_peers", "listen_clients"), "127.0.0.1:0")
+        listeners = dict.fromkeys(("listen", "listen_clients"), "127.0.0.1:0")
         settings = {"data_dir": str(tmp_path), "secret_file": f"/dev/fd/{reader}", "replication_factor": 1}
         async with (
             KvStoreNode(load_config(None, settings | listeners)) as node,

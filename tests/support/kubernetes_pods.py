@@ -173,7 +173,7 @@ class Pod:
     def run_nodetool(self, *arguments: str) -> str:
         """Run a bare ``nodetool``. The pods share one loopback interface here, so a relay stands in for this pod's."""
         port = self.ports["peers"]
-        assert f"--listen-peers=0.0.0.0:{port}" in self.container["args"]
+        assert f"--listen=0.0.0.0:{port}" in self.container["args"]
 
         async def run_with_relay() -> subprocess.CompletedProcess[str]:
             async with AsyncExitStack() as stack:

@@ -182,7 +182,7 @@ def _print_addresses(nodes: Sequence[LocalNode], data_dir: Path, page_url: str, 
         f"  {bin_prefix}nodetool{port_option} status\n"
         f"  {bin_prefix}nodetool{port_option} why {nodes[:2][-1].peers}\n"
         f"  {bin_prefix}nodetool{port_option} repair\n"
-        "\nPress Ctrl-C to stop all nodes. Their data is deleted unless you passed --data."
+        "\nPress Ctrl-C to stop all nodes. Their data is deleted unless you passed --data-dir."
     )
     has_display = sys.platform == "darwin" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
     if has_display and sys.stdout.isatty():

@@ -68,7 +68,7 @@ class LocalNode(Child):
         except BlockingIOError:
             raise ChildError(
                 f"{self.name} in {self.directory.parent} is already running (process {path.read_text().strip()}); "
-                "stop it first, or use a different --data directory"
+                "stop it first, or use a different --data-dir"
             ) from None
         for address in (self.peers, self.clients):
             try:

@@ -130,7 +130,7 @@ def test_arbitrary_identity_file_is_rejected_with_a_reset_hint(
 ) -> None:
     directory = tmp_path_factory.mktemp("files")
     (directory / IDENTITY_FILE_NAME).write_bytes(data)
-    with pytest.raises(LocalStateError, match=f"--data {directory}") as caught:
+    with pytest.raises(LocalStateError, match=f"--data-dir {directory}") as caught:
         load_identity(directory)
     assert "\n" not in str(caught.value)
 

@@ -75,16 +75,16 @@ def test_cluster_does_not_start_in_the_directory_of_a_running_cluster(run: Run, 
     file_lock = FileLock(lock_path)
     lock_path.write_text("4711\n")
     ready_file.write_text("{}")
-    result = run("cluster", "--data", str(tmp_path), "--base-port", "0")
+    result = run("cluster", "--data-dir", str(tmp_path), "--base-port", "0")
     file_lock.release()
     assert (result.status, result.out, ready_file.exists()) == (1, "", True)
-    result.assert_error(1, "node2", str(tmp_path), "4711", "--data")
+    result.assert_error(1, "node2", str(tmp_path), "4711", "--data-dir")
 
 
 def test_cluster_leaves_no_directories_if_its_ports_are_in_use(run: Run, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-        result = run("cluster", "--data", str(tmp_path / "new"), "--base-port", str(port))
+        result = run("cluster", "--data-dir", str(tmp_path / "new"), "--base-port", str(port))
     assert (result.status, result.out) == (1, "")
     result.assert_error(1, f"127.0.0.1:{port}", "Address already in use")
     assert not (tmp_path / "new").exists()

@@ -38,7 +38,7 @@ def test_metadata_of_the_gossip_table_is_published(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("key", "value", "advice"),
-    [("tls", "certs", "top-level"), ("listen", "127.0.0.1:1", "listen_peers")],
+    [("tls", "certs", "top-level"), ("listen", "127.0.0.1:1", "listen")],
 )
 def test_gossip_setting_that_would_be_overridden_is_rejected(key: str, value: object, advice: str) -> None:
     (error,) = collect_errors(None, {"data_dir": "data", "gossip": {key: value}})
@@ -49,7 +49,7 @@ def test_gossip_setting_that_would_be_overridden_is_rejected(key: str, value: ob
 def test_all_errors_are_reported_together(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(
-        'data_dir = "data"\nlisten_peers = "nowhere"\nlisten_clients = "0.0.0.0:9042"\nlisten_web = "a:99999"\n'
+        'data_dir = "data"\nlisten = "nowhere"\nlisten_clients = "0.0.0.0:9042"\nlisten_web = "a:99999"\n'
         'replication_factor = 0\nrepair_period_seconds = "soon"\nmap_bytes_max = 10\nclustr_name = 8\n'
         'interval_seconds = 0.0001\nrepair_window = "22-6"\nscrub_period_seconds = 1\n[gossip]\nmin_membrs = "x"\n'
     )
@@ -57,7 +57,7 @@ def test_all_errors_are_reported_together(tmp_path: Path) -> None:
     for expected in (
         f"{file}: clustr_name: ",
         f"{file}: repair_period_seconds: ",
-        f"{file}: listen_peers: ",
+        f"{file}: listen: ",
         f"{file}: listen_web: ",
         f"{file}: replication_factor: ",
         "command line: request_timeout_seconds: ",
@@ -75,8 +75,8 @@ def test_all_errors_are_reported_together(tmp_path: Path) -> None:
 def test_listeners_cannot_share_a_port(tmp_path: Path) -> None:
     (error,) = collect_errors(None, {"listen_clients": "127.0.0.1:7000", "data_dir": tmp_path})
     assert error.startswith("command line: listen_clients: ")
-    assert "listen_peers" in error
-    ephemeral_ports = dict.fromkeys(("listen_peers", "listen_clients"), "127.0.0.1:0")
+    assert "listen" in error
+    ephemeral_ports = dict.fromkeys(("listen", "listen_clients"), "127.0.0.1:0")
     assert load_config(None, {**ephemeral_ports, "data_dir": tmp_path}).listen_clients == "127.0.0.1:0"
 
 

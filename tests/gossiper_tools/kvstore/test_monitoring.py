@@ -50,7 +50,7 @@ async def test_every_series_in_the_dashboard_and_alerts_has_a_value(tmp_path: Pa
     groups = yaml.safe_load((MONITORING_DIRECTORY / "alerts.yml").read_text())["groups"]
     # kvstore has no jobs.
     rules = list(find_expressions([group for group in groups if group["name"] != "jobs"]))
-    ephemeral_ports = dict.fromkeys(("listen_peers", "listen_clients"), "127.0.0.1:0")
+    ephemeral_ports = dict.fromkeys(("listen", "listen_clients"), "127.0.0.1:0")
     settings: dict[str, Any] = {
         **ephemeral_ports,
         "listen_web": "0",

@@ -34,7 +34,7 @@ EPHEMERAL_ADDRESS = "127.0.0.1:0"
 def make_config(directory: Path, **options: object) -> KvStoreConfig:
     settings: dict[str, object] = {
         "data_dir": directory,
-        "listen_peers": EPHEMERAL_ADDRESS,
+        "listen": EPHEMERAL_ADDRESS,
         "listen_clients": EPHEMERAL_ADDRESS,
         "replication_factor": 1,
         "interval_seconds": 0.1,
@@ -160,7 +160,7 @@ async def test_load_tracks_the_store_size(tmp_path: Path) -> None:
                 await asyncio.sleep(0.02)
 
 
-@pytest.mark.parametrize("listener", ["listen_peers", "listen_clients"])
+@pytest.mark.parametrize("listener", ["listen", "listen_clients"])
 async def test_failed_start_releases_all_resources(tmp_path: Path, listener: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as blocker:
         address = f"127.0.0.1:{blocker.getsockname()[1]}"

@@ -299,7 +299,7 @@ def is_running(pid: int) -> bool:
 def test_local_cluster_restarts_nodes_and_leaves_no_processes(
     stop_signal: signal.Signals, tmp_path: Path, eventually: Eventually
 ) -> None:
-    command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", "--nodes", "2", "--data", str(tmp_path)]
+    command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", "--nodes", "2", "--data-dir", str(tmp_path)]
     command += ["--base-port", "0", "--interval-seconds", "0.1", "--output", "json"]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, process_group=0

@@ -41,7 +41,7 @@ def test_operator_lists_reads_and_writes_entries(tmp_path: Path, eventually: Cal
             worker.config.cluster_name,
             "--listen",
             f"127.0.0.1:{port}",
-            "--seed",
+            "--seeds",
             worker.endpoint,
         )
         programs.start("agent", "-m", "gossiper", "run", *options)

@@ -73,6 +73,23 @@ def test_every_command_supports_json_output() -> None:
     assert without_output_option == COMMANDS_WITHOUT_JSON
 
 
+def test_the_same_option_has_the_same_names_in_all_programs() -> None:
+    spellings: dict[str, set[str]] = {}
+    for page, context in PAGES:
+        for option in context.command.get_params(context):
+            if not isinstance(option, click.Option):
+                continue
+            long_names = {name for name in option.opts if name.startswith("--")}
+            for key in (str(option.name), *option.opts):
+                assert spellings.setdefault(key, long_names) == long_names, (page, key)
+
+
+def test_kvstore_serve_has_the_options_of_gossiper_run() -> None:
+    member_options = {name for option in gossiper.commands["run"].params for name in option.opts}
+    store_options = {name for option in kvstore.commands["serve"].params for name in option.opts}
+    assert member_options - store_options == {"--set", "--output"}
+
+
 @pytest.mark.parametrize(("name", "context"), PAGES)
 def test_every_help_page_has_examples_and_fits_80_columns(name: str, context: click.Context) -> None:
     text = context.get_help()
