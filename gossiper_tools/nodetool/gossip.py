@@ -1,4 +1,4 @@
-"""The command ``reloadseeds``, which prints the same text as it does in Cassandra."""
+"""The commands ``reloadseeds``, ``getseeds`` and ``statusgossip``, which print the same text as in Cassandra."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from gossiper_tools.nodetool.render import to_single_line
 from peerkit.logs import escape_unprintable
 
 
-def _format_seeds(seeds: Sequence[str]) -> str:
+def _format_seeds(title: str, seeds: Sequence[str]) -> str:
     if not seeds:
         return "This node has no seeds other than itself"
-    return f"Updated seed node IP list, excluding the current node's IP: {escape_unprintable(' '.join(seeds))}"
+    return f"{title}, excluding the current node's IP: {escape_unprintable(' '.join(seeds))}"
 
 
 @node_command("nodetool reloadseeds", "nodetool reloadseeds --output json | jq .added")
@@ -25,7 +25,24 @@ def reloadseeds(options: Options) -> None:
     with connect(options, must_be_unique=True) as node:
         response = node.execute("ReloadSeeds")
     content = {key: list(getattr(response, key)) for key in ("seeds", "added", "removed", "errors")}
-    options.show(content, _format_seeds(response.seeds))
+    options.show(content, _format_seeds("Updated seed node IP list", response.seeds))
     if response.errors:
         error_text = "; ".join(map(to_single_line, response.errors))
         raise NodetoolError(f"Failed to reload the seed node list. {error_text}", ExitStatus.PARTIAL_SUCCESS)
+
+
+@node_command("nodetool getseeds")
+def getseeds(options: Options) -> None:
+    """Show the seeds that the node uses."""
+    with connect(options) as node:
+        info = node.query("GetNodeInfo")
+    seeds = [seed for seed in info.seeds if seed != info.endpoint]
+    options.show({"seeds": seeds}, _format_seeds("Current list of seed node IPs", seeds))
+
+
+@node_command("nodetool statusgossip")
+def statusgossip(options: Options) -> None:
+    """Show whether gossip is running."""
+    with connect(options) as node:
+        is_active = node.query("GetNodeInfo").gossip_active
+    options.show({"gossip_active": is_active}, "running" if is_active else "not running")

@@ -249,3 +249,11 @@ def replicas(options: Options, keyspace: str) -> None:
         "root_digest": replica.root_digest.hex(),
     }
     options.show(content, format_replica(replica))
+
+
+@node_command("nodetool version")
+def version(options: Options) -> None:
+    """Show the release that the node runs."""
+    with connect(options) as node:
+        release = node.query("GetNodeInfo").release_version
+    options.show({"release_version": release}, f"ReleaseVersion: {escape_unprintable(release)}")

@@ -23,8 +23,9 @@ from gossiper_tools.nodetool import (
     user_events,
     why,
 )
+from gossiper_tools.nodetool.cassandra import NodetoolGroup
 from gossiper_tools.nodetool.options import node_options
-from peerkit.cli import CommandGroup, format_examples, run_command
+from peerkit.cli import format_examples, run_command
 
 _EPILOG = """\b
 Exit status:
@@ -61,22 +62,7 @@ _DISRUPTIVE_COMMANDS: Final = (
 )
 
 
-@click.group(
-    cls=CommandGroup,
-    epilog=_EPILOG,
-    options_metavar="[OPTIONS]",
-    never_suggested=_DISRUPTIVE_COMMANDS,
-)
-@node_options
-@click.version_option(package_name="gossiper")
-def nodetool() -> None:
-    """Inspect a cluster, repair replicas and remove nodes.
-
-    The options below can be given before or after the command.
-    """
-
-
-@nodetool.command("help", epilog=format_examples("nodetool help repair_admin throttle"))
+@click.command("help", epilog=format_examples("nodetool help repair_admin throttle"))
 @click.argument("command", nargs=-1)
 @click.pass_context
 def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
@@ -91,35 +77,54 @@ def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
     click.echo(context.get_help())
 
 
-for _command in (
-    status.status,
-    ring.ring,
-    ring.getendpoints,
-    why.why,
-    jobs.jobs,
-    maps.maps,
-    maps.getentry,
-    maps.setentry,
-    maps.deleteentry,
-    describecluster.describecluster,
-    gossipinfo.gossipinfo,
-    info.info,
-    info.failuredetector,
-    netstats.netstats,
-    info.replicas,
-    repair.repair,
-    repair_admin.repair_admin,
-    gossip.reloadseeds,
-    user_events.event,
-    topology.decommission,
-    topology.cleanup,
-    topology.setreplicationfactor,
-    topology.recreate,
-    topology.drain,
-    topology.removenode,
-    topology.assassinate,
-):
-    nodetool.add_command(_command)
+_SECTIONS: Final[dict[str, tuple[click.Command, ...]]] = {
+    "Inspect the cluster": (status.status, why.why, describecluster.describecluster, ring.ring, ring.getendpoints),
+    "Inspect a node": (info.info, info.version, netstats.netstats, info.replicas),
+    "Gossip": (gossipinfo.gossipinfo, info.failuredetector, gossip.statusgossip, gossip.getseeds, gossip.reloadseeds),
+    "Repair": (
+        repair.repair,
+        repair_admin.repair_admin,
+        repair_admin.getstreamthroughput,
+        repair_admin.setstreamthroughput,
+    ),
+    "Change the cluster": (
+        topology.drain,
+        topology.decommission,
+        topology.removenode,
+        topology.assassinate,
+        topology.cleanup,
+        topology.setreplicationfactor,
+        topology.recreate,
+    ),
+    "Jobs, shared maps and events": (
+        jobs.jobs,
+        maps.maps,
+        maps.getentry,
+        maps.setentry,
+        maps.deleteentry,
+        user_events.event,
+    ),
+    "Help": (help_command,),
+}
+
+
+@click.group(
+    cls=NodetoolGroup,
+    sections=_SECTIONS,
+    epilog=_EPILOG,
+    options_metavar="[OPTIONS]",
+    never_suggested=_DISRUPTIVE_COMMANDS,
+)
+@node_options
+@click.version_option(package_name="gossiper")
+def nodetool() -> None:
+    """Inspect a cluster, repair replicas and remove nodes.
+
+    The options below can be given before or after the command.
+    """
+
+
+nodetool.add_command(ring.ring, "describering")
 
 
 def main(args: Sequence[str] | None = None) -> int:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from gossiper_tools.nodetool.options import Options, connect, node_command
+from gossiper_tools.nodetool.options import Options, connect, implied_flag, node_command
 from gossiper_tools.nodetool.render import format_bytes, format_field, format_table, get_enum_name
 from gossiper_tools.nodetool.ring import format_handoff, handoff_to_json
 from peerkit.logs import escape_unprintable
@@ -143,6 +143,7 @@ def _reasons_to_json(counts: dict[str, int]) -> list[dict[str, Any]]:
     "nodetool netstats --output json | jq .handoff.blocker",
 )
 @click.option("-w", "--watch", is_flag=True, help="Refresh until Ctrl-C. In a pipe, print each change.")
+@implied_flag("-H", "--human-readable")
 def netstats(options: Options, *, watch: bool) -> None:
     """Show the progress of a handoff, and gossip traffic.
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import click
 
+from gossiper_tools.nodetool.cassandra import NodetoolCommand
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, UnreachableError
 from peerkit.cli import credential_options, format_examples, get_credential_options, print_result, seconds
 from peerkit.logs import format_rfc3339
@@ -69,7 +70,7 @@ class Options:
         with suppress(KeyboardInterrupt), Live(auto_refresh=False) if should_redraw else nullcontext() as live:
             while True:
                 if live is not None:
-                    live.update(Text.from_ansi(text, no_wrap=True), refresh=True)
+                    live.update(Text.from_ansi(text), refresh=True)
                 elif text != last_text:
                     self.show(content, f"{datetime.now().astimezone():%Y-%m-%d %H:%M:%S}\n{text}")
                     sys.stdout.flush()
@@ -137,6 +138,11 @@ def _store_option(ctx: click.Context, param: click.Parameter, value: Any) -> Any
     return value
 
 
+def implied_flag(*names: str) -> Callable[[_F], _F]:
+    """Return a decorator that accepts a flag of Cassandra's nodetool whose effect always applies here."""
+    return click.option(*names, is_flag=True, expose_value=False, hidden=True)
+
+
 def node_options(command: _F, *, hidden: bool = False) -> _F:
     """Add the common options to a command. Options given after the command name take precedence."""
     common_kwargs: dict[str, Any] = {"callback": _store_option, "expose_value": False, "hidden": hidden}
@@ -178,7 +184,7 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
         ),
     ):
         command = option(command)
-    return command
+    return implied_flag("-pp", "--print-port")(command)
 
 
 def node_command(
@@ -192,7 +198,7 @@ def node_command(
 
     def decorate(function: Callable[..., Any]) -> click.Command:
         command_decorator = click.command if group is None else group.command
-        return command_decorator(name, epilog=format_examples(*examples) + _COMMON_OPTIONS_HELP)(
+        return command_decorator(name, cls=NodetoolCommand, epilog=format_examples(*examples) + _COMMON_OPTIONS_HELP)(
             node_options(pass_options(function), hidden=True)
         )
 

@@ -15,7 +15,7 @@ from gossiper_tools.nodetool.errors import (
     OutputError,
     UnreachableError,
 )
-from gossiper_tools.nodetool.options import Options, connect, node_command
+from gossiper_tools.nodetool.options import Options, connect, implied_flag, node_command
 from gossiper_tools.nodetool.progress import ProgressDisplay, open_display
 from gossiper_tools.nodetool.render import format_bytes, format_count, to_single_line
 from gossiper_tools.nodetool.repair_report import (
@@ -26,7 +26,7 @@ from gossiper_tools.nodetool.repair_report import (
     get_state_name,
     report_outcome,
 )
-from peerkit.cli import seconds
+from peerkit.cli import seconds, split_commas
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import RepairUpdate
@@ -50,7 +50,7 @@ def parse_token(text: str) -> int:
     except ValueError:
         raise click.BadParameter(f"{text!r} is not a decimal number or a hexadecimal number prefixed with 0x") from None
     if not 0 <= number <= TOKEN_MAX:
-        raise click.BadParameter(f"{text} is out of range; expected 0 to {TOKEN_MAX}")
+        raise click.BadParameter(f"{text} is out of range; tokens are unsigned here, from 0 to {TOKEN_MAX}")
     return number
 
 
@@ -243,16 +243,18 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     "--in-hosts",
     "hosts",
     multiple=True,
-    metavar="HOST[:PORT]",
-    help="Repair only with the replicas on this host. Can be repeated.  [default: all]",
+    callback=split_commas,
+    metavar="HOST[:PORT],...",
+    help="Repair only with the replicas on these hosts.  [default: all]",
 )
 @click.option(
     "-dc",
     "--in-dc",
     "datacenters",
     multiple=True,
-    metavar="NAME",
-    help="Repair only with the replicas in this data center. Can be repeated.",
+    callback=split_commas,
+    metavar="NAME,...",
+    help="Repair only with the replicas in these data centers.",
 )
 @click.option("-local", "--in-local-dc", "local", is_flag=True, help="Repair only within the node's data center.")
 @click.option("-full", "--full", is_flag=True, help="Rebuild the hashes and verify the rows of every replica.")
@@ -277,6 +279,7 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     metavar="SECONDS",
     help=f"Cancel the repair after this time.  [default: {REPAIR_TIMEOUT_SECONDS_DEFAULT:g}]",
 )
+@implied_flag("-os", "--optimise-streams")
 def repair(
     options: Options,
     *,

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from gossiper_tools.nodetool.options import Options, connect, node_command, node_options
+from gossiper_tools.nodetool.cassandra import NodetoolGroup
+from gossiper_tools.nodetool.options import Options, connect, implied_flag, node_command, node_options
 from gossiper_tools.nodetool.render import message_to_dict
 from gossiper_tools.nodetool.repair_report import (
     format_percent,
@@ -19,7 +20,7 @@ from gossiper_tools.nodetool.repair_report import (
     format_throttle,
     schedule_to_json,
 )
-from peerkit.cli import CommandGroup, format_examples
+from peerkit.cli import format_examples
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
@@ -29,13 +30,17 @@ HISTORY_LIMIT_DEFAULT: Final = 20
 #: The maximum number of past repairs that a node returns.
 HISTORY_LIMIT_MAX: Final = 1_000
 _BYTES_PER_UNIT: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
+_BYTES_PER_MEGABIT: Final = 125_000
+#: The highest limit that Cassandra can parse.
+_MEGABITS_MAX: Final = 2**31 - 1
 _SIZE_PATTERN: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:([kmgt])(?:i?b)?|b)?", re.IGNORECASE)
 _UNLIMITED_VALUES: Final = ("0", "none", "unlimited")
 
 
 @click.group(
     "repair_admin",
-    cls=CommandGroup,
+    cls=NodetoolGroup,
+    invoke_without_command=True,
     options_metavar="[OPTIONS]",
     epilog=format_examples(
         "nodetool repair_admin list",
@@ -47,11 +52,15 @@ _UNLIMITED_VALUES: Final = ("0", "none", "unlimited")
     ),
 )
 @node_options
-def repair_admin() -> None:
+@click.pass_context
+def repair_admin(ctx: click.Context) -> None:
     """List, cancel, throttle and schedule repairs.
 
     A repair is identified by its repair ID or a prefix of it. Only the node that coordinates a repair knows about it.
+    The default command is list.
     """
+    if ctx.invoked_subcommand is None:
+        ctx.invoke(list_command)
 
 
 def _show_repairs(options: Options, repairs: Sequence[RepairInfo], now: float) -> None:
@@ -91,6 +100,7 @@ def history(options: Options, *, limit: int) -> None:
 @node_command("nodetool repair_admin cancel 47249135", "nodetool repair_admin cancel --all", group=repair_admin)
 @click.argument("repair_id", required=False, default="")
 @click.option("-a", "--all", "cancel_all", is_flag=True, help="Cancel all repairs in progress.")
+@implied_flag("-s", "--session")  # In Cassandra, this precedes the ID.
 def cancel(options: Options, *, repair_id: str, cancel_all: bool) -> None:
     """Cancel one repair or all repairs.
 
@@ -182,3 +192,22 @@ def schedule(options: Options, *, action: str, show_all: bool) -> None:
                 "PauseSchedule", service="showing or pausing a schedule", paused=action == "pause"
             ).schedule
     options.show(schedule_to_json(current_schedule), format_schedule(current_schedule, show_all=show_all))
+
+
+@node_command("nodetool getstreamthroughput")
+def getstreamthroughput(options: Options) -> None:
+    """Show the repair bandwidth limit in megabits/s."""
+    with connect(options, keyspace="") as node:
+        rate = node.call_repair("GetThrottle").throttle.bytes_per_second
+    text = f"{rate / _BYTES_PER_MEGABIT:g} Mb/s" if rate else "unlimited"
+    options.show({"bytes_per_second": rate or None}, f"Current stream throughput: {text}")
+
+
+@node_command("nodetool setstreamthroughput 200")
+@click.argument("megabits", type=click.IntRange(0, _MEGABITS_MAX))
+def setstreamthroughput(_options: Options, *, megabits: int) -> None:
+    """Set the repair bandwidth limit in megabits/s.
+
+    This is the limit of 'nodetool repair_admin throttle'. 0 removes it.
+    """
+    click.get_current_context().invoke(throttle, bytes_per_second=megabits * _BYTES_PER_MEGABIT)

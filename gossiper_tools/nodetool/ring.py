@@ -252,21 +252,25 @@ def ring(options: Options, keyspace: str, *, unsettled: bool) -> None:
     "nodetool getendpoints --hex 00ff",
     "nodetool getendpoints user:42 --output json | jq .read_endpoints",
 )
-@click.argument("key")
+@click.argument("words", nargs=-1, required=True, metavar="[KEYSPACE [TABLE]] KEY")
 @click.option("--hex", "is_hex", is_flag=True, help="KEY is in hexadecimal.")
-def getendpoints(options: Options, key: str, *, is_hex: bool) -> None:
+def getendpoints(options: Options, words: tuple[str, ...], *, is_hex: bool) -> None:
     """Show the nodes that own a key.
 
     The owners are printed one per line, with the primary first. If the key's partition is moving or an owner is down,
     the state of each replica is printed to standard error. The exit status is 1 if the partition is lost, or if the
-    cluster has not been created.
+    cluster has not been created. The owners do not depend on TABLE.
     """  # noqa: DOC501 - This docstring is the --help text.
+    if len(words) > 3:
+        raise click.UsageError(f"unexpected argument {words[3]!r}", click.get_current_context())
+    keyspace = words[0] if len(words) > 1 else ""
+    key = words[-1]
     try:
         key_bytes = bytes.fromhex(key.removeprefix("0x")) if is_hex else os.fsencode(key)
     except ValueError:
         raise click.UsageError(f"{key!r} is not a hexadecimal key", click.get_current_context()) from None
     with connect(options) as node:
-        response = node.call_ring("GetEndpoints", key=key_bytes)
+        response = node.call_ring("GetEndpoints", keyspace=keyspace, key=key_bytes)
     partition, replicas = response.partition, response.partition.replicas
     owners = [replica.endpoint for replica in replicas if replica.owner]
     content = {

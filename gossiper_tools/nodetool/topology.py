@@ -19,7 +19,7 @@ from gossiper_tools.nodetool.errors import (
     OutputError,
     UnreachableError,
 )
-from gossiper_tools.nodetool.options import Options, connect, node_command
+from gossiper_tools.nodetool.options import PORT_DEFAULT, Options, connect, node_command
 from gossiper_tools.nodetool.progress import ProgressDisplay, open_display
 from gossiper_tools.nodetool.render import format_count, format_endpoints, to_single_line
 from gossiper_tools.nodetool.ring import (
@@ -296,6 +296,11 @@ def drain(options: Options) -> None:
 
 
 def _parse_host_id(text: str) -> str:
+    if text in {"status", "force"}:
+        raise click.UsageError(
+            f"Cassandra's 'removenode {text}' does not apply here: a removal takes effect immediately; "
+            "'nodetool status' shows the partitions that are still moving"
+        )
     if not re.fullmatch("[0-9a-f-]{1,36}", text.lower()):
         raise click.BadParameter(f"{text!r} is not a host ID (a UUID); run 'nodetool status' to list the host IDs")
     return text.lower()
@@ -323,7 +328,7 @@ def removenode(options: Options, host_id: str, *, force: bool) -> None:
 
 
 @node_command("nodetool assassinate 10.0.0.7:7000", "nodetool assassinate --force 10.0.0.7:7000")
-@click.argument("endpoint", metavar="HOST:PORT")
+@click.argument("endpoint", metavar="HOST[:PORT]")
 @click.option(
     "-f", "--force", is_flag=True, help="Remove it even if it is still sending heartbeats. A live node will rejoin."
 )
@@ -331,7 +336,10 @@ def assassinate(options: Options, *, endpoint: str, force: bool) -> None:
     """Forcibly remove an endpoint from the cluster.
 
     This is a last resort. Try removenode first. A member of a sharded cluster can only be removed with removenode.
+    The default port is 7000.
     """
+    if ":" not in endpoint:
+        endpoint = f"{endpoint}:{PORT_DEFAULT}"
     with connect(options) as node:
         response = node.execute("Assassinate", endpoint=endpoint, force=force)
     options.show(

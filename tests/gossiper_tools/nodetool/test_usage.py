@@ -100,6 +100,14 @@ def test_every_help_page_has_examples_and_fits_80_columns(name: str, context: cl
     assert f"  {name.split(maxsplit=1)[0]} " in text.partition("Examples:\n")[2]
 
 
+def test_help_lists_every_command_under_a_heading(run: Run) -> None:
+    text = run("--help").out
+    assert "\nRepair:\n  repair " in text
+    for command in nodetool.commands.values():
+        assert text.count(f"\n  {command.name}  ") == 1
+        assert command.get_short_help_str(1_000) in text
+
+
 def test_help_command_and_help_option_are_equivalent(run: Run) -> None:
     for command in (["why"], ["repair_admin", "list"]):
         assert run("help", *command).out == run(*command, "--help").out
@@ -111,7 +119,6 @@ def test_help_command_and_help_option_are_equivalent(run: Run) -> None:
     [
         (["staus"], ["'staus'", "did you mean 'status'"]),
         (["xyzzy"], ["'xyzzy'"]),
-        (["version"], ["'version'"]),
         (["compact"], ["'compact'"]),
         (["recraete"], ["'recraete'"]),
         (["decommission", "--cancel", "--force"], ["--cancel", "--force"]),
