@@ -58,14 +58,15 @@ GENERATION_AHEAD_SECONDS_MAX: Final = 86_400
 #: The maximum total size of the keys and values that the application publishes. Gossip carries metadata, not bulk data.
 METADATA_BYTES_MAX: Final = 16 * 1024
 #: The maximum total size of the managed keys and their values. Claims and job runs take most of it.
-MANAGED_STATES_BYTES_MAX: Final = 10 * 1024
+MANAGED_STATES_BYTES_MAX: Final = 11 * 1024
 #: The maximum total size of one endpoint's keys and values, including the keys of tombstones.
 ENDPOINT_STATES_BYTES_MAX: Final = METADATA_BYTES_MAX + MANAGED_STATES_BYTES_MAX
 #: The maximum number of keys per endpoint, including the managed keys and tombstones.
 STATES_PER_ENDPOINT_MAX: Final = 256
 KEY_BYTES_MAX: Final = 256
 #: The maximum size of the reason in HEALTH. A longer one is truncated, because every change is pushed to all nodes.
-HEALTH_REASON_BYTES_MAX: Final = 256
+#: It leaves room for a store error with a path and advice.
+HEALTH_REASON_BYTES_MAX: Final = 1024
 
 # -- leadership --------------------------------------------------------------------------------------------------------
 

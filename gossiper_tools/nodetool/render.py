@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
 _SIZE_UNITS: Final = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
-#: The length at which a message is truncated, so that an error takes up only a few lines of a terminal.
-_LINE_LENGTH_MAX: Final = 400
+#: The length at which a faulty node's message is truncated. Real ones must fit, because they end with the advice.
+_LINE_LENGTH_MAX: Final = 4_000
 #: The maximum number of endpoints that an error message lists by name.
 _LISTED_ENDPOINTS_MAX: Final = 5
 #: The letter and the word for each value of the protobuf ``Liveness`` enum.

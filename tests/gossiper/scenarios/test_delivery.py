@@ -216,7 +216,7 @@ def test_any_health_reason_becomes_short_printable_line(reason: str) -> None:
 
 @pytest.mark.parametrize(
     ("reason", "expected"),
-    [("no caf\udce9", "no caf\\udce9"), ("a,\n b\x1b", "a, b\\x1b"), ("x" * 20_000, "x" * 253 + "...")],
+    [("no caf\udce9", "no caf\\udce9"), ("a,\n b\x1b", "a, b\\x1b"), ("x" * 20_000, "x" * 1_021 + "...")],
     ids=["surrogate", "control", "long"],
 )
 @cluster_of(2)

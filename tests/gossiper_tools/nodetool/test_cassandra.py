@@ -145,3 +145,16 @@ async def test_arguments_reach_the_node(nodes: list[ShardedNode], capsys: pytest
     for megabits, text in {"200": "200 Mb/s", "0": "unlimited"}.items():
         await run_nodetool(capsys, "setstreamthroughput", megabits, port=port)
         assert text in (await run_nodetool(capsys, "getstreamthroughput", port=port)).out
+
+
+@pytest.mark.slow
+async def test_status_shows_the_advice_at_the_end_of_a_long_reason(
+    nodes: list[ShardedNode], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reason = "/directory" * 90 + ": free some disk space"
+    blocked_status = replace(nodes[0].status(), blocker=reason)
+    monkeypatch.setattr(ShardedNode, "status", lambda _: blocked_status)
+    nodes[0].gossiper.set_health(serving=False, reason=reason)
+    result = await run_nodetool(capsys, "status", port=get_port(nodes[0]))
+    assert f"not serving: {reason}" in result.out
+    assert f"blocked: {reason}" in result.out

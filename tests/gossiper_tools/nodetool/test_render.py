@@ -85,7 +85,7 @@ def test_control_characters_are_escaped(text: str) -> None:
 
 
 def test_long_reason_is_truncated() -> None:
-    assert len(render.to_single_line("x" * 10_000)) == 403
+    assert len(render.to_single_line("x" * 10_000)) == 4_003
 
 
 def test_json_starts_with_the_schema_version_and_replaces_non_finite_numbers() -> None:
