@@ -6,6 +6,7 @@ the tables lists the spellings that share an explanation.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -97,8 +98,8 @@ def _check_options(ctx: click.Context, args: Sequence[str]) -> None:
                 next(words, None)  # The value may start with a dash.
         elif is_option:
             _reject_if_listed(ctx, name, _GLOBAL_OPTIONS | _OPTIONS.get(command.name or "", {}))
-            # Click would read -par as `-p ar`, and would connect to the host "ost" for -host.
-            if not name.startswith("--"):
+            # Click would read -par as `-p ar`, and would connect to the host "ost" for -host. -p7000 is unambiguous.
+            if not name.startswith("--") and not re.fullmatch(r"-p\d+", word):
                 hint = "; a command's own options follow its name" if isinstance(command, click.Group) else ""
                 raise click.UsageError(f"{name!r} is not an option of {ctx.command_path}{hint}", ctx)
 

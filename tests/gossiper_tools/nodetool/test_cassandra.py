@@ -123,7 +123,7 @@ async def test_line_is_explained(capsys: pytest.CaptureFixture[str], line: str, 
     assert "hunter2" not in result.err
 
 
-@pytest.mark.parametrize("word", ["-host", "-help", "-port", "-p1", "-vh"])
+@pytest.mark.parametrize("word", ["-host", "-help", "-port", "-p1x", "-vh"])
 @pytest.mark.parametrize(
     "line", ["{} status", "status {}", "repair kv {}", "repair_admin {} list", "repair_admin list {}"]
 )
@@ -135,9 +135,9 @@ async def test_unknown_word_is_not_split(capsys: pytest.CaptureFixture[str], lin
 async def test_arguments_reach_the_node(nodes: list[ShardedNode], capsys: pytest.CaptureFixture[str]) -> None:
     port = get_port(nodes[0])
     for line, keyword in {
-        "getendpoints shop users -- -par": "shop",
+        "getendpoints shop users -- -par": "unknown keyspace",
         "repair_admin cancel --session 4711": "4711",
-        "repair -hosts ,": "''",
+        "repair -hosts ,": "invalid replica name",
         "assassinate 127.0.0.9": "127.0.0.9:7000",
     }.items():
         result = await run_nodetool(capsys, *line.split(), port=port)

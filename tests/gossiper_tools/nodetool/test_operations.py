@@ -229,9 +229,9 @@ async def test_payload_may_be_any_bytes_but_the_name_must_be_utf8(run: Run) -> N
 
 async def test_arguments_are_validated_before_the_request_is_sent(run: Run) -> None:
     node = FakeNode()
-    result = await run(node, "removenode", "status")
+    result = await run(node, "removenode", "node3")
     assert (result.status, result.out, node.requests) == (2, "", [])
-    result.assert_error(2, "HOST_ID", "'status'", "UUID")
+    result.assert_error(2, "HOST_ID", "'node3'", "UUID")
     for arguments in (
         ["removenode"],
         ["assassinate"],
