@@ -185,6 +185,11 @@ def subtract(token_range: TokenRange, parts: Sequence[TokenRange]) -> list[Token
     return remainder
 
 
+def compute_token_ratio(ranges: Sequence[TokenRange]) -> float:
+    """Return the fraction of all tokens that the disjoint `ranges` contain."""
+    return sum(part.last - part.first + 1 for part in ranges) / (1 << TOKEN_BITS)
+
+
 def bucket_of(tokens: NDArray[np.uint64]) -> NDArray[np.int64]:
     """Return an array with the bucket number (0 to 255) of each token."""
     return nodes_for_tokens(tokens, BUCKET_BITS)

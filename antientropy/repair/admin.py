@@ -5,7 +5,7 @@ Add the service to a member's port with ``gossiper.add_service(RepairAdmin(servi
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from enum import Enum
 from typing import Any, Final, TypeVar
@@ -148,9 +148,9 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         async with _abort_on_error(context):
             options = _parse_options(request)
             keyspace = self._resolve_keyspace(request.keyspace)
-            async with aclosing(self._service.repair(keyspace, options)) as updates:
+            async with aclosing(self._run_repair(keyspace, options, held_only=request.held_only)) as updates:
                 async for update in updates:
-                    yield encode_report(pb.RepairUpdate(keyspace=keyspace), update)
+                    yield update
 
     async def ListRepairs(  # noqa: N802 - the name is defined by the gRPC service
         self,
@@ -166,7 +166,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         Returns:
             The running repairs, oldest first.
         """
-        repairs = sorted(await self._service.active_repairs(), key=lambda repair: repair.started_at)
+        repairs = sorted(await self._list_repairs(), key=lambda repair: repair.started_at)
         return pb.ListRepairsResponse(now=self._clock(), repairs=_encode_repairs(repairs))
 
     async def ListHistory(  # noqa: N802 - the name is defined by the gRPC service
@@ -209,12 +209,12 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         async with _abort_on_error(context):
             if request.all == bool(request.repair_id):
                 raise RepairRequestError("specify exactly one of repair_id and all")
-            active_repairs = await self._service.active_repairs()
+            active_repairs = await self._list_repairs()
             targets = active_repairs if request.all else [_find_repair(request.repair_id, active_repairs)]
             for repair in targets:
                 # A repair that finishes while another is being cancelled must not keep the rest running.
                 with suppress(RepairRequestError):
-                    await self._service.cancel(repair.repair_id)
+                    await self._cancel_repair(repair.repair_id)
             finished_repairs_by_id = {repair.repair_id: repair for repair in await self._service.history()}
             cancelled_repairs = [finished_repairs_by_id.get(repair.repair_id, repair) for repair in targets]
             return pb.CancelRepairsResponse(cancelled=_encode_repairs(cancelled_repairs))
@@ -318,6 +318,23 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
             scheduler.resume()
         await scheduler.refresh()
         return pb.PauseScheduleResponse(schedule=encode_report(pb.Schedule(now=self._clock()), scheduler.status()))
+
+    async def _run_repair(
+        self,
+        keyspace: str,
+        options: RepairOptions,
+        *,
+        held_only: bool,  # noqa: ARG002 - a membership does not report the ranges of other nodes
+    ) -> AsyncGenerator[pb.RepairUpdate, None]:
+        async with aclosing(self._service.repair(keyspace, options)) as updates:
+            async for update in updates:
+                yield encode_report(pb.RepairUpdate(keyspace=keyspace), update)
+
+    async def _list_repairs(self) -> list[RepairInfo]:
+        return await self._service.active_repairs()
+
+    async def _cancel_repair(self, repair_id: str) -> None:
+        await self._service.cancel(repair_id)
 
     async def _require_scheduler(self, context: Context) -> RepairScheduler:
         if self._scheduler is None:

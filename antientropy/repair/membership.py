@@ -191,8 +191,10 @@ class SelectedRange:
     peers: tuple[str, ...]
 
 
-def select_ranges(keyspace: str, options: RepairOptions, membership: Membership) -> list[SelectedRange]:
-    """Return the ranges and peers that ``options`` selects.
+def select_ranges(
+    keyspace: str, options: RepairOptions, membership: Membership, ring: Sequence[ReplicatedRange] | None = None
+) -> list[SelectedRange]:
+    """Return the ranges and peers that ``options`` selects from ``ring``, or by default from the local ranges.
 
     Adjacent ranges with the same replicas are merged, so that they can be validated in a single round trip.
 
@@ -200,7 +202,7 @@ def select_ranges(keyspace: str, options: RepairOptions, membership: Membership)
         RepairRequestError: The options match no local range, select too many replicas, or name a range, peer or data
             center that does not match the ring.
     """
-    local_ranges = membership.ranges(keyspace)
+    local_ranges = membership.ranges(keyspace) if ring is None else ring
     matching_ranges = list(local_ranges)
     if options.token_ranges:
         _check_ranges_are_ordered(options.token_ranges)
@@ -275,15 +277,18 @@ def _merge_adjacent(ranges: Sequence[ReplicatedRange]) -> list[ReplicatedRange]:
     return merged_ranges
 
 
+def get_aliases(endpoint: str) -> set[str]:
+    """Return the names by which ``RepairOptions.peers`` can select ``endpoint``."""
+    return {endpoint, endpoint.rpartition(":")[0].strip("[]")}
+
+
 def _select_peers(
     keyspace: str, options: RepairOptions, ranges: Sequence[ReplicatedRange], membership: Membership
 ) -> set[str]:
     """Return the other replicas that match the host and data center filters in ``options``."""
     local_endpoint = membership.local_endpoint
     other_replicas = {endpoint for local_range in ranges for endpoint in local_range.replicas} - {local_endpoint}
-    aliases = {
-        endpoint: {endpoint, endpoint.rpartition(":")[0].strip("[]")} for endpoint in other_replicas | {local_endpoint}
-    }
+    aliases = {endpoint: get_aliases(endpoint) for endpoint in other_replicas | {local_endpoint}}
     if unknown_peers := sorted(set(options.peers) - set().union(*aliases.values())):
         known_names = ", ".join(sorted(other_replicas)) or "none"
         raise RepairRequestError(

@@ -165,6 +165,7 @@ class RepairUpdate:
         faults: Everything that may have left replicas out of sync. Only the last update lists faults.
         unheld_ranges: The requested tokens that were not repaired because this node is not one of their replicas.
         notes: Human-readable limitations of the result that are not faults.
+        selected_ratio: The fraction of all tokens to which the result applies. Only the last update has it.
     """
 
     repair_id: str
@@ -179,6 +180,7 @@ class RepairUpdate:
     faults: tuple[RepairFault, ...] = ()
     unheld_ranges: tuple[TokenRange, ...] = ()
     notes: tuple[str, ...] = ()
+    selected_ratio: float | None = None
 
     @property
     def is_last(self) -> bool:

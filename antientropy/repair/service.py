@@ -305,6 +305,14 @@ class RepairService:
         """
         return self._history.repairs[:limit]
 
+    def record_repair(self, info: RepairInfo) -> None:
+        """Add a repair that several nodes have coordinated to :meth:`history`. This marks no range as repaired.
+
+        Args:
+            info: The finished repair.
+        """
+        self._history.add_repair(info)
+
     async def summarize(self, keyspace: str, *, ask_peers: bool = False) -> list[RangeSummary]:
         """Report when each local range was last repaired with all of its replicas.
 

@@ -14,10 +14,13 @@ import grpc
 import grpc.aio
 
 from antientropy.core.hashing import token_of
+from antientropy.core.modes import RepairMode
 from antientropy.errors import ClusterError, StoreError
 from antientropy.repair.admin import Context, RepairAdmin
 from antientropy.repair.auto_repair import RepairScheduler
+from antientropy.repair.models import RepairInfo, RepairOptions
 from antientropy.repair.service import RepairService
+from antientropy.sharded.cluster_repair import ClusterRepair, assign_ranges
 from antientropy.sharded.core.placement import PARTITION_RANGES, PARTITIONS, partition_of
 from antientropy.sharded.core.roster import LISTED_STATES, Member, PartitionState, Roster
 from antientropy.sharded.handoff import HandoffStatus
@@ -234,17 +237,48 @@ class ShardedGossipAdmin(GossipAdmin):
 
 
 class ShardedRepairAdmin(RepairAdmin):
-    """The repair admin service of a sharded node."""
+    """The repair admin service of a sharded node, whose repairs cover the whole cluster."""
 
     def __init__(self, node: AdministeredNode, service: RepairService, scheduler: RepairScheduler) -> None:
         super().__init__(service, scheduler)
         self._node = node
+        self._cluster_repairs: dict[str, ClusterRepair] = {}
 
     async def DescribeReplica(self, request: pb.DescribeReplicaRequest, context: Context) -> pb.DescribeReplicaResponse:  # noqa: N802
         """Describe the replica with the cluster's replication factor, which a range exceeds during its handoff."""
         response = await super().DescribeReplica(request, context)
         response.replication_factor = self._node.roster.replication_factor
         return response
+
+    def _run_repair(
+        self, keyspace: str, options: RepairOptions, *, held_only: bool
+    ) -> AsyncGenerator[pb.RepairUpdate, None]:
+        is_local = held_only or options.primary_only or options.mode is RepairMode.PULL
+        if not is_local and keyspace == self._node.keyspace:
+            assignment = assign_ranges(self._service, self._node.roster, keyspace, options)
+            if assignment.uncovered or assignment.parts.keys() - {self._service.membership.local_endpoint}:
+                return self._follow_repair(ClusterRepair(self._service, keyspace, options, assignment))
+        return super()._run_repair(keyspace, options, held_only=True)
+
+    async def _follow_repair(self, repair: ClusterRepair) -> AsyncGenerator[pb.RepairUpdate, None]:
+        self._cluster_repairs[repair.repair_id] = repair
+        try:
+            async with aclosing(repair.follow()) as updates:
+                async for update in updates:
+                    yield update
+        finally:
+            del self._cluster_repairs[repair.repair_id]
+            await repair.stop()
+
+    async def _list_repairs(self) -> list[RepairInfo]:
+        repairs = [repair.info for repair in self._cluster_repairs.values()]
+        return [repair for repair in repairs if not repair.state.is_final] + await super()._list_repairs()
+
+    async def _cancel_repair(self, repair_id: str) -> None:
+        if repair_id in self._cluster_repairs:
+            await self._cluster_repairs[repair_id].stop()
+        else:
+            await super()._cancel_repair(repair_id)
 
 
 def build_ring_overview(node: AdministeredNode) -> dict[str, object]:

@@ -274,6 +274,7 @@ class RepairRequest(_message.Message):
     FULL_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
+    HELD_ONLY_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. It may be empty if the node has only one."""
     primary_only: _builtins.bool
@@ -287,9 +288,11 @@ class RepairRequest(_message.Message):
     """
     trace: _builtins.bool
     """Send an update for every request to a replica."""
+    held_only: _builtins.bool
+    """Do not delegate the ranges that this node does not hold. `primary_only` and a pull imply this."""
     @_builtins.property
     def token_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenRange]:
-        """Disjoint ranges in ascending order. If empty, all ranges of the keyspace that this node holds are repaired."""
+        """Disjoint ranges in ascending order. If empty, all ranges are repaired that this node holds or can delegate."""
 
     @_builtins.property
     def peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -311,10 +314,11 @@ class RepairRequest(_message.Message):
         full: _builtins.bool = ...,
         force: _builtins.bool = ...,
         trace: _builtins.bool = ...,
+        held_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["datacenters", b"datacenters", "force", b"force", "full", b"full", "keyspace", b"keyspace", "mode", b"mode", "peers", b"peers", "primary_only", b"primary_only", "token_ranges", b"token_ranges", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["datacenters", b"datacenters", "force", b"force", "full", b"full", "held_only", b"held_only", "keyspace", b"keyspace", "mode", b"mode", "peers", b"peers", "primary_only", b"primary_only", "token_ranges", b"token_ranges", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -357,6 +361,7 @@ class RepairUpdate(_message.Message):
     FAULTS_FIELD_NUMBER: _builtins.int
     UNHELD_RANGES_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
+    SELECTED_RATIO_FIELD_NUMBER: _builtins.int
     repair_id: _builtins.str
     keyspace: _builtins.str
     message: _builtins.str
@@ -368,6 +373,8 @@ class RepairUpdate(_message.Message):
     """The number of rows known so far to need streaming, including `statistics.rows_moved`."""
     trace: _builtins.bool
     """Whether this update is sent only because RepairRequest.trace was set."""
+    selected_ratio: _builtins.float
+    """The fraction of all tokens to which the result applies."""
     @_builtins.property
     def statistics(self) -> Global___RepairStatistics:
         """The counters so far, summed over all peers."""
@@ -410,12 +417,15 @@ class RepairUpdate(_message.Message):
         faults: _abc.Iterable[Global___RepairFault] | None = ...,
         unheld_ranges: _abc.Iterable[Global___TokenRange] | None = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
+        selected_ratio: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["statistics", b"statistics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_selected_ratio", b"_selected_ratio", "selected_ratio", b"selected_ratio", "statistics", b"statistics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["faults", b"faults", "keyspace", b"keyspace", "message", b"message", "notes", b"notes", "previews", b"previews", "progress", b"progress", "repair_id", b"repair_id", "rows_to_move", b"rows_to_move", "skipped", b"skipped", "state", b"state", "statistics", b"statistics", "trace", b"trace", "unheld_ranges", b"unheld_ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_selected_ratio", b"_selected_ratio", "faults", b"faults", "keyspace", b"keyspace", "message", b"message", "notes", b"notes", "previews", b"previews", "progress", b"progress", "repair_id", b"repair_id", "rows_to_move", b"rows_to_move", "selected_ratio", b"selected_ratio", "skipped", b"skipped", "state", b"state", "statistics", b"statistics", "trace", b"trace", "unheld_ranges", b"unheld_ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__selected_ratio: _TypeAlias = _typing.Literal["selected_ratio"]  # noqa: Y015
+    _WhichOneofArgType__selected_ratio: _TypeAlias = _typing.Literal["_selected_ratio", b"_selected_ratio"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__selected_ratio) -> _WhichOneofReturnType__selected_ratio | None: ...
 
 Global___RepairUpdate: _TypeAlias = RepairUpdate  # noqa: Y015
 

@@ -98,7 +98,7 @@ class RepairAdminServiceServicer(object):
 
     def Repair(self, request, context):
         """Runs a repair with this node as the coordinator. The last update has a final state. Cancelling the call cancels the
-        repair.
+        repair. A sharded node delegates the ranges that it does not hold to their replicas, and reports the sum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

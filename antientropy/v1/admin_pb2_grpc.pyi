@@ -39,7 +39,7 @@ class RepairAdminServiceStub:
     """Describes this node's replica of a keyspace."""
     Repair: _grpc.UnaryStreamMultiCallable[_admin_pb2.RepairRequest, _admin_pb2.RepairUpdate]
     """Runs a repair with this node as the coordinator. The last update has a final state. Cancelling the call cancels the
-    repair.
+    repair. A sharded node delegates the ranges that it does not hold to their replicas, and reports the sum.
     """
     ListRepairs: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListRepairsRequest, _admin_pb2.ListRepairsResponse]
     """Lists the running repairs."""
@@ -65,7 +65,7 @@ class RepairAdminServiceAsyncStub(RepairAdminServiceStub):
     """Describes this node's replica of a keyspace."""
     Repair: _aio.UnaryStreamMultiCallable[_admin_pb2.RepairRequest, _admin_pb2.RepairUpdate]  # type: ignore[assignment]
     """Runs a repair with this node as the coordinator. The last update has a final state. Cancelling the call cancels the
-    repair.
+    repair. A sharded node delegates the ranges that it does not hold to their replicas, and reports the sum.
     """
     ListRepairs: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListRepairsRequest, _admin_pb2.ListRepairsResponse]  # type: ignore[assignment]
     """Lists the running repairs."""
@@ -100,7 +100,7 @@ class RepairAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.RepairUpdate], _abc.AsyncIterator[_admin_pb2.RepairUpdate]]:
         """Runs a repair with this node as the coordinator. The last update has a final state. Cancelling the call cancels the
-        repair.
+        repair. A sharded node delegates the ranges that it does not hold to their replicas, and reports the sum.
         """
 
     @_abc_1.abstractmethod

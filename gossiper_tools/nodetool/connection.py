@@ -220,7 +220,7 @@ class NodeClient:
         Args:
             timeout_seconds: The deadline for the entire repair.
             mode: One of "repair", "preview" and "pull".
-            token_range: The first and last token, inclusive, or None for all ranges that the node holds.
+            token_range: The first and last token, inclusive, or None for all tokens.
             fields: The remaining fields of ``RepairRequest``.
 
         Returns:

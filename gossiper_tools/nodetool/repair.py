@@ -1,4 +1,4 @@
-"""The ``repair`` command, which makes a node compare its replica with the others and stream the rows that differ."""
+"""The ``repair`` command, which compares the replicas of a keyspace and streams the rows that differ."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def check_replica_options(
 
 
 def build_token_range(start: int | None, end: int | None) -> tuple[int, int] | None:
-    """Return the first and last token to repair, or None for all ranges that the node holds.
+    """Return the first and last token to repair, or None for all tokens.
 
     Raises:
         click.UsageError: The range is empty.
@@ -223,7 +223,7 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     "nodetool repair",
     "nodetool repair --preview                # show what would be streamed",
     "nodetool repair --validate --exit-code   # exit with 3 if replicas differ",
-    "nodetool repair -pr                      # run this on every node",
+    "nodetool repair -pr                      # only this node's primary ranges",
     "nodetool repair kv -hosts 10.0.0.2 -hosts 10.0.0.3:7000",
     "nodetool repair -st 0x0000000000000000 -et 0x00ffffffffffffff",
     "nodetool repair --output json | jq .rows_moved",
@@ -299,10 +299,10 @@ def repair(
 ) -> None:
     """Synchronize the replicas of a keyspace.
 
-    The node coordinates the repair, which finds exactly the rows that differ and streams each of them once. The command
-    shows its progress and then prints a summary. Ctrl-C cancels the repair, but rows that were already streamed are
-    kept, so the next repair only handles the rest. The exit status is 4 if the repair was only partially successful,
-    or if the node holds only some of the tokens from -st to -et. The summary lists what was skipped.
+    The repair covers the whole cluster, finds exactly the rows that differ, and streams each of them once. If only a
+    part is selected, the summary states its share. Ctrl-C cancels the repair on all nodes, but rows that were already
+    streamed are kept, so the next repair only handles the rest. The exit status is 4 if the repair was only partially
+    successful. The summary lists what was skipped.
     """
     mode = select_mode(preview=preview, validate=validate, pull=pull, exit_code=exit_code)
     check_replica_options(primary_only=primary_only, hosts=hosts, datacenters=datacenters, local=local)

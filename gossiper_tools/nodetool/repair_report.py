@@ -300,6 +300,8 @@ def _format_range_state(entry: ScheduledRange) -> str:
 _KEY_LENGTH_MAX: Final = 32
 #: The number of faults, and of ranges in each list, that the summary shows without ``--verbose``.
 _FINDINGS_SHOWN_MAX: Final = 8
+#: The number of equal parts of the token space.
+_PARTITIONS: Final = 256
 _MODE_TITLES: Final = {
     "repair": "Repair",
     "preview": "Repair preview",
@@ -396,6 +398,9 @@ def format_repair_summary(update: RepairUpdate, mode: str, *, verbose: bool) -> 
             lines += ["", "Validated data is inconsistent" if has_differences(update) else "Validated data is in sync"]
         if mode in {"preview", "validate"} and state == "partial":
             lines.append("This result excludes the replicas and tokens that were skipped")
+        if update.HasField("selected_ratio") and update.selected_ratio < 1:
+            share = f"{update.selected_ratio * _PARTITIONS:g} of {_PARTITIONS} partitions"
+            lines += ["", f"This result applies to only {share} ({format_percent(update.selected_ratio)})"]
     return "\n".join(lines)
 
 

@@ -17,7 +17,7 @@ from typing import Final
 from antientropy import limits
 from antientropy.core.hashing import next_epoch
 from antientropy.core.modes import RepairMode
-from antientropy.core.tokens import TokenRange, subtract
+from antientropy.core.tokens import TokenRange, compute_token_ratio, subtract
 from antientropy.errors import RangeLeasedError, StaleReplicaError, StoreCorruptError, StoreError
 from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.context import RepairContext
@@ -382,7 +382,14 @@ class RepairCoordinator:
         # With primary_only, the caller has asked for this node's part of the ranges only.
         requested_ranges = () if options.primary_only else options.token_ranges
         unheld_ranges = tuple(part for requested in requested_ranges for part in subtract(requested, repaired_ranges))
-        return replace(update, faults=tuple(faults), unheld_ranges=unheld_ranges, notes=tuple(self._notes))
+        compared_ranges = [part.token_range for part in self.context.ranges if part.peers or len(part.replicas) == 1]
+        return replace(
+            update,
+            faults=tuple(faults),
+            unheld_ranges=unheld_ranges,
+            notes=tuple(self._notes),
+            selected_ratio=compute_token_ratio(compared_ranges),
+        )
 
     def _summarize_outcome(self) -> tuple[RepairState, str]:
         """Record the skipped replicas, and return the final state of the repair and a summary message."""

@@ -22,8 +22,9 @@ from commands import CommandResult, run_nodetool
 from playwright.sync_api import expect
 from raw_channels import open_member_channel
 
-from antientropy import ClusterError, MemoryRowStore, SchedulerSettings, ShardedNode
+from antientropy import ClusterError, MemoryRowStore, RepairState, SchedulerSettings, ShardedNode
 from antientropy.errors import StoreFullError
+from antientropy.sharded.cluster_repair import Assignment, assign_ranges
 from antientropy.sharded.core.placement import partition_of
 from antientropy.sharded.ring import Ring
 from gossiper import AsyncGossiper, GossipConfig
@@ -149,14 +150,150 @@ async def test_placement_and_repair_are_reported_truthfully(cluster: Cluster) ->
         assert set((await cluster.run(node, "getendpoints", "--hex", key.hex())).out.split()) == holders
 
     span = ("repair", "-st", "0", "-et", hex((64 << 56) - 1))
-    result = await cluster.run(node, *span, "--output", "json")
+    result = await cluster.run(node, *span, "--pull", "--output", "json")
     unheld = result.json["unheld_ranges"]
     assert (result.status, result.json["outcome"]) == (4, "partial")
     assert [
         partition for part in unheld for partition in range(part["first_token"] >> 56, (part["last_token"] >> 56) + 1)
     ] == [partition for partition in range(64) if node.gossiper.endpoint not in owners[partition]]
-    assert f"-st 0x{unheld[-1]['first_token']:016x} " in (await cluster.run(node, *span, "-v")).out
+    assert f"-st 0x{unheld[-1]['first_token']:016x} " in (await cluster.run(node, *span, "--pull", "-v")).out
     assert (await cluster.run(node, *span, "-pr")).status == 0
+
+
+def diverge(nodes: list[ShardedNode]) -> list[bytes]:
+    """Store a row of every fourth partition on only one of its replicas, and return the keys."""
+    keys = {partition_of(key): key for key in (b"%d" % number for number in range(4000))}
+    stores = {node.gossiper.endpoint: node.store for node in nodes}
+    selected = [keys[partition] for partition in range(0, 256, 4)]
+    for key in selected:
+        stores[nodes[0].replicas(key)[-1]].put(key, b"value", version_min=1)
+    return selected
+
+
+def find_unequal(nodes: list[ShardedNode], keys: list[bytes]) -> set[bytes]:
+    """Return the keys whose rows differ in the local stores of their replicas among ``nodes``."""
+    return {
+        key
+        for key in keys
+        if len({node.store.get(key) for node in nodes if node.gossiper.endpoint in node.replicas(key)}) > 1
+    }
+
+
+def find_named_partitions(report: dict[str, Any]) -> set[int]:
+    ranges = [part for fault in report["faults"] for part in fault["token_ranges"]]
+    return {number for part in ranges for number in range(part["first_token"] >> 56, (part["last_token"] >> 56) + 1)}
+
+
+@pytest.mark.slow
+async def test_repair_covers_the_cluster_or_states_its_share(cluster: Cluster) -> None:
+    first, *others = nodes = await cluster.start(4, 2)
+    keys = diverge(nodes)
+    preview = await cluster.query(first, "repair", "--preview", "-local")
+    assert preview["rows_differing"] == sum(flow["rows"] for flow in preview["previews"]) == 64
+    assert len(find_unequal(nodes, keys)) == 64
+    shares = [await cluster.query(node, "repair", "--validate", "-pr") for node in nodes]
+    assert sum(round(share["selected_ratio"] * 256) for share in shares) == 256
+
+    result = await cluster.run(first, "repair", "-et", hex((64 << 56) - 1))
+    assert (result.status, "64 of 256" in result.out) == (0, True)
+    assert find_unequal(nodes, keys) == set(keys[16:])
+
+    result = await cluster.run(
+        first, "repair", "-hosts", others[0].gossiper.endpoint, "-hosts", others[1].gossiper.endpoint
+    )
+    assert (result.status, "of 256" in result.out) == (0, True)
+    remaining = {key for key in keys[16:] if others[2].gossiper.endpoint in first.replicas(key)}
+    assert find_unequal(nodes, keys) == remaining
+
+    report = await cluster.query(first, "repair", "--full")
+    assert (report["outcome"], report["rows_moved"], report["selected_ratio"]) == ("completed", len(remaining), 1)
+    assert not find_unequal(nodes, keys)
+    assert (await first.repair_service.history(1))[0].repair_id == report["repair_id"]
+    assert (await cluster.run(first, "repair", "--validate")).out.endswith("in sync\n")
+
+
+@pytest.mark.slow
+async def test_repair_names_the_partitions_that_dead_nodes_leave_uncovered(cluster: Cluster) -> None:
+    nodes = await cluster.start(5, 3)
+    first, keys = nodes[0], diverge(nodes)
+    dead = {node.gossiper.host_id for node in nodes[3:]}
+    await cluster.stop(nodes[4])
+    assert (await cluster.run(first, "repair", "--validate")).status == 4
+    assert (await cluster.run(first, "repair", "--force")).status == 0
+    assert not find_unequal(cluster.nodes, keys)
+
+    await cluster.stop(nodes[3])
+    result = await cluster.run(first, "repair", "--force", "--output", "json")
+    assert result.status == 4
+    assert find_named_partitions(result.json) == {
+        number for number, owners in enumerate(first.roster.owners) if dead <= set(owners)
+    }
+
+
+@pytest.mark.slow
+async def test_forced_repair_is_partial_if_a_replica_dies_after_the_assignment(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second, _ = await cluster.start(3, 2)
+
+    def assign_and_fail(*arguments: Any) -> Assignment:
+        assignment = assign_ranges(*arguments)
+        link = (first.gossiper.endpoint, second.gossiper.endpoint)
+        if second.gossiper.endpoint in assignment.parts:
+            link = (first.gossiper.endpoint, cluster.nodes[2].gossiper.endpoint)
+        monkeypatch.setattr(Ring, "is_alive", lambda ring, endpoint: (ring.local_endpoint, endpoint) != link)
+        return assignment
+
+    monkeypatch.setattr("antientropy.sharded.admin.assign_ranges", assign_and_fail)
+    result = await cluster.run(first, "repair", "--validate", "--force")
+    assert (result.status, "data is in sync" in result.out) == (4, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["interrupt", "cancel", "cancel part", "stop", "hang"])
+async def test_repair_ends_while_another_node_coordinates(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    first, *others = await cluster.start(4, 2)
+    blocked: list[ShardedNode] = []
+
+    async def block_first_delegate(replica: Any, _progress: object) -> None:
+        if replica.store is not first.store and not blocked:
+            blocked.extend(node for node in others if node.store is replica.store)
+            await asyncio.sleep(TIMEOUT_SECONDS)
+
+    monkeypatch.setattr("antientropy.repair.coordinator.coordinator.wait_for_index", block_first_delegate)
+    command = ["-m", "gossiper_tools.nodetool", "-p", get_port(first), "repair", "--output", "json"]
+    process = await asyncio.create_subprocess_exec(sys.executable, *command, stdout=asyncio.subprocess.PIPE)
+    await wait_until(lambda: blocked)
+    (delegate,) = blocked
+    (part,) = await delegate.repair_service.active_repairs()
+    if event == "interrupt":
+        process.send_signal(signal.SIGINT)
+    elif event == "cancel":
+        (listed,) = (await cluster.query(first, "repair_admin", "list"))["repairs"]
+        assert (await cluster.run(first, "repair_admin", "cancel", listed["repair_id"])).status == 0
+    elif event == "cancel part":
+        await cluster.run(delegate, "repair_admin", "cancel", "--all")
+    elif event == "stop":
+        await cluster.stop(delegate)
+    else:
+        monkeypatch.setattr(Ring, "is_alive", lambda _ring, endpoint: endpoint != part.coordinator)
+    async with asyncio.timeout(TIMEOUT_SECONDS / 3):
+        output, _ = await process.communicate()
+        for node in cluster.nodes:
+            while (await cluster.query(node, "repair_admin", "list"))["repairs"]:
+                await asyncio.sleep(0.05)
+
+    assert (await delegate.repair_service.history(1))[0].state is RepairState.CANCELLED
+    if event in {"stop", "hang"}:
+        assert process.returncode == 4
+        assert find_named_partitions(json.loads(output)) == {
+            number for span in part.token_ranges for number in range(span.first >> 56, (span.last >> 56) + 1)
+        }
+    else:
+        assert process.returncode != 0
+        assert (await first.repair_service.history(1))[0].state is RepairState.CANCELLED
 
 
 async def test_status_shows_a_node_as_joining_before_the_roster_lists_it(
