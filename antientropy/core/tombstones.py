@@ -64,7 +64,7 @@ Limitations
 
 The protocol does not protect against:
 
-* a forced repair, which includes stale replicas and ends their staleness;
+* an operator who recreates a lost partition of which only stale copies are left (:mod:`antientropy.sharded.salvage`);
 * a store that loses acknowledged writes, or that is used with two different replica sets;
 * the loss of every replica that remembers a purge. A new replica that meets only a stale one becomes stale with it;
 * the loss of a late write or delete that only a restored backup has accepted, because its fence was old;
@@ -274,10 +274,12 @@ class Watermarks:
         lowered = replace(self, repaired=np.where(is_lowered, shared.repaired, self.repaired))
         return lowered.with_purge(shared.purge_watermarks, buckets)
 
-    def with_pardon(self, shared: Watermarks, buckets: Buckets) -> Watermarks:
-        """Return a copy that is not stale in `buckets`, because an operator has accepted the risk."""
-        repaired = merge_versions(self.repaired, versions_in_buckets(shared.purge_watermarks, buckets))
-        return replace(self, fence=merge_versions(self.fence, repaired), repaired=repaired)
+    def with_pardon(self, purged: Versions, buckets: Buckets) -> Watermarks:
+        """Return a copy that the purge watermarks `purged` do not make stale in `buckets`."""
+        repaired = merge_versions(self.repaired, versions_in_buckets(purged, buckets))
+        # A confirmed watermark promises the rows below it, which no repair has delivered.
+        is_confirmed = self.is_confirmed & (repaired == self.repaired)
+        return replace(self, fence=merge_versions(self.fence, repaired), repaired=repaired, is_confirmed=is_confirmed)
 
     def with_confirmed_repair(self, as_of: int, purge_watermarks: Versions, buckets: Buckets) -> Watermarks:
         """Return a copy in which `buckets` are repaired as of a version that their fence has reached (step 3).

@@ -25,7 +25,7 @@ class RepairOptions:
         full: Make every participant rebuild its hash tree with a new hash seed, instead of trusting the tree that it
             maintains incrementally, and verify all of its rows (``-full``). A damaged row makes the repair partial.
         force: Skip replicas that are down and still report the repair as completed (``--force``). A forced repair
-            never counts as a repair of all replicas. It also includes stale replicas, which can resurrect deleted rows.
+            never counts as a repair of all replicas.
         trace: Report every request with its size and duration.
 
     Example:

@@ -92,6 +92,14 @@ class WatermarkStore:
             before = self.read()
             self._save(before, before.with_inherited(sponsors, buckets))
 
+    def pardon(self, purged: Versions, buckets: Buckets) -> None:
+        """End the staleness of ``buckets``, which no session may be using, toward the purge watermarks ``purged``."""
+        with self._lock:
+            self._ledger.withdraw(buckets)
+            self._stale_buckets.difference_update(np.flatnonzero(buckets).tolist())
+            before = self.read()
+            self._save(before, before.with_pardon(purged, buckets))
+
     def lower_future_fences(self, version_max: int, as_of: int) -> bool:
         """Lower the write fences that were set by a clock that ran ahead.
 
@@ -172,7 +180,7 @@ class WatermarkStore:
             self._save(before, before.with_admitted(tombstones.combine([before, peer], buckets), buckets))
 
     def admit_session(
-        self, peers: Mapping[str, Watermarks], token_range: TokenRange, *, local: str, force: bool, preview: bool
+        self, peers: Mapping[str, Watermarks], token_range: TokenRange, *, local: str, preview: bool
     ) -> Watermarks:
         """Do what :meth:`admit` does, with all peers of a session that are not stale. The caller rejects the others.
 
@@ -180,7 +188,6 @@ class WatermarkStore:
             peers: The watermarks of the other replicas, by endpoint.
             token_range: The range of the session.
             local: The endpoint of this replica.
-            force: Whether an operator has accepted stale replicas. This one then stops being stale in whole buckets.
             preview: Whether no rows will be exchanged, in which case nothing is saved.
 
         Returns:
@@ -191,14 +198,11 @@ class WatermarkStore:
         """
         buckets = tombstones.overlapping_buckets(token_range)
         with self._lock:
-            before = after = self.read()
+            before = self.read()
             shared = tombstones.combine([before, *peers.values()], buckets)
-            if force:
-                after = before.with_pardon(shared, tombstones.whole_buckets(token_range))
-            else:
-                self._check_local(before, peers, buckets, local)
+            self._check_local(before, peers, buckets, local)
             if not preview:
-                self._save(before, after.with_admitted(shared, buckets))
+                self._save(before, before.with_admitted(shared, buckets))
             return shared
 
     def _check_local(self, own: Watermarks, peers: Mapping[str, Watermarks], buckets: Buckets, local: str) -> None:

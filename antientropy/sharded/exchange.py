@@ -17,20 +17,23 @@ from random import Random
 from typing import Final
 
 import grpc
+import numpy as np
 
 from antientropy.core.tokens import TokenRange
 from antientropy.core.tombstones import WATERMARK_KEYS, Watermarks
-from antientropy.errors import PeerMessageError, StoreError
+from antientropy.errors import ClusterError, PeerMessageError, StoreError
 from antientropy.gossip import GONE_STATUSES, publish_changes
 from antientropy.repair.rpc.codec import decode_purge_watermarks, encode_purge_watermarks
 from antientropy.repair.rpc.transport import CallError
 from antientropy.repair.service import RepairService
+from antientropy.replica.watermarks import check_not_in_future
 from antientropy.sharded import codec
 from antientropy.sharded.core.placement import PARTITIONS
 from antientropy.sharded.core.quorum import count_majority
 from antientropy.sharded.core.roster import Member, PartitionState, Roster, find_replaced_members, take_over_placement
 from antientropy.sharded.identity import Identity
 from antientropy.sharded.ring import DIGEST_KEY, NO_DIGEST, Ring, has_open_roster
+from antientropy.sharded.salvage import Salvage, SalvagePlan, plan_salvage
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, EndpointView, LifecycleError, NotRunningError, Status
 from peerkit.logs import LogLimiter, get_logger
@@ -45,6 +48,8 @@ _TIMEOUT_SECONDS: Final = 5.0
 _CHECKPOINT_INTERVALS: Final = 10
 #: The number of gossip intervals for which a new cluster waits for seeds that have not joined it.
 _SEED_WAIT_INTERVALS: Final = 5
+#: The number of exchanges in which a peer may salvage its stale copies. Each continues where the last one timed out.
+_SALVAGE_ATTEMPTS_MAX: Final = 12
 _BLOCKER_CHARACTERS_MAX: Final = 1_000
 
 
@@ -68,6 +73,7 @@ class RosterExchange:
         identity: The checks of this member's host ID.
         gossiper: The source of peers, removals and digests.
         service: The repair service, whose transport and watermarks are used.
+        salvage: The means to end the staleness of this member's lost partitions.
         random: The source of randomness for choosing peers.
         clock: A function that returns the current time in seconds since the epoch.
     """
@@ -78,6 +84,7 @@ class RosterExchange:
         identity: Identity,
         gossiper: AsyncGossiper,
         service: RepairService,
+        salvage: Salvage,
         *,
         random: Random,
         clock: Callable[[], float],
@@ -86,6 +93,7 @@ class RosterExchange:
         self._identity = identity
         self._gossiper = gossiper
         self._service = service
+        self._salvage = salvage
         (self._keyspace,) = service.keyspaces
         self._random = random
         self._clock = clock
@@ -130,10 +138,22 @@ class RosterExchange:
         if (request.keyspace, request.host_id) != (self._keyspace, ring.host_id):
             raise CallError(grpc.StatusCode.NOT_FOUND, f"this node is {ring.host_id} and serves {self._keyspace!r}")
         recreated = codec.decode_partitions(request.recreated)
+        plan = SalvagePlan(
+            decode_purge_watermarks(request.salvage_purged, TokenRange.full()),
+            decode_purge_watermarks(request.salvage_settled, TokenRange.full()),
+        )
+        check_not_in_future(int(plan.purged.max()), self._service.config, self._clock())
+        if (plan.settled > plan.purged).any():
+            raise PeerMessageError("invalid salvage plan: salvage_settled exceeds salvage_purged")
         if await self._merge_from(request.caller, codec.decode_roster(request.roster)):
             self.peer_blockers[request.caller] = request.blocker[:_BLOCKER_CHARACTERS_MAX]
             if request.has_missed_writes:
                 self.missed_writes_at = asyncio.get_running_loop().time()
+            if plan.purged.any():
+                try:
+                    await self._salvage.apply(plan)
+                except ClusterError as error:
+                    raise CallError(grpc.StatusCode.ABORTED, str(error)) from error
             if recreated:
                 await ring.accept_loss(recreated)
         response = pb.ExchangeRosterResponse(roster=codec.encode_roster(ring.roster))
@@ -142,6 +162,7 @@ class RosterExchange:
             watermarks = await asyncio.to_thread(self._service.peer_service.watermarks[self._keyspace].read)
             columns = (watermarks.fence, watermarks.repaired, watermarks.purge_watermarks)
             response.watermarks.extend(encode_purge_watermarks(column, TokenRange.full()) for column in columns)
+            response.confirmed = codec.encode_partitions(frozenset(np.flatnonzero(watermarks.is_confirmed).tolist()))
         return response
 
     async def _merge_from(self, host_id: str, roster: Roster) -> bool:
@@ -196,6 +217,39 @@ class RosterExchange:
         )
         return await self._exchange_all(peers, template)
 
+    async def salvage(self, partitions: Sequence[int]) -> None:
+        """End the staleness of all copies of the lost ``partitions``, so that a repair can merge them.
+
+        Raises:
+            ClusterError: A member did not reply, or has not finished.
+            StoreError: The local store failed.
+        """
+        ring, roster = self._ring, self._ring.roster
+        peers = {host_id: member.endpoint for host_id, member in roster.members.items() if host_id != ring.host_id}
+        replies = await self._exchange_all(peers, pb.ExchangeRosterRequest(with_watermarks=True))
+        if silent := sorted(peers[host_id] for host_id in peers.keys() - replies.keys()):
+            raise ClusterError(f"cannot recreate partitions: no reply from {', '.join(silent)}; start or remove them")
+        watermarks = {host_id: reply.watermarks for host_id, reply in replies.items() if reply.watermarks is not None}
+        watermarks[ring.host_id] = await asyncio.to_thread(self._service.peer_service.watermarks[self._keyspace].read)
+        plan = plan_salvage(ring.roster, partitions, watermarks)
+        if not plan.purged.any():
+            return
+        await self._salvage.apply(plan)
+        request = pb.ExchangeRosterRequest(
+            salvage_purged=encode_purge_watermarks(plan.purged, TokenRange.full()),
+            salvage_settled=encode_purge_watermarks(plan.settled, TokenRange.full()),
+        )
+        for _ in range(_SALVAGE_ATTEMPTS_MAX):
+            for host_id in await self._exchange_all(peers, request):
+                del peers[host_id]
+            if not peers:
+                return
+            await asyncio.sleep(self._gossiper.config.interval_seconds)
+        raise ClusterError(
+            f"cannot recreate partitions yet: the copies on {', '.join(sorted(peers.values()))} are not ready to be "
+            "merged; check this node's log for errors, and run the command again to continue"
+        )
+
     async def exchange_with_newcomers(self) -> None:
         """Exchange rosters with the sharded nodes that gossip considers alive, but that the roster does not list yet.
 
@@ -244,13 +298,17 @@ class RosterExchange:
         if len(response.watermarks) != expected_count:
             raise PeerMessageError(f"the reply has {len(response.watermarks)} watermarks")
         columns = [decode_purge_watermarks(data, TokenRange.full()) for data in response.watermarks]
+        watermarks = None
+        if columns:
+            is_confirmed = np.isin(range(PARTITIONS), list(codec.decode_partitions(response.confirmed)))
+            watermarks = Watermarks(*columns, is_confirmed=is_confirmed)
         if not await self._merge_from(host_id, roster) or roster.is_removed(roster.members[host_id]):
             return None
         # A peer that remembers a later entry from before a restore has not saved this one.
         saved_entry = roster.members.get(ring.host_id)
         if saved_entry is None or saved_entry not in (sent_entry, ring.member):
             return None
-        return Reply(roster, roster.members[host_id], Watermarks(*columns) if columns else None)
+        return Reply(roster, roster.members[host_id], watermarks)
 
     # --- gossip ---
 

@@ -60,6 +60,7 @@ from antientropy.sharded.identity import Identity
 from antientropy.sharded.replica import LocalReplica
 from antientropy.sharded.reporter import INITIAL_VALUES, Reporter
 from antientropy.sharded.ring import Ring
+from antientropy.sharded.salvage import Salvage
 from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport, LifecycleError
 from peerkit.logs import LogLimiter, get_logger
@@ -184,7 +185,13 @@ class ShardedNode:
             ring, gossiper, service, replace=replace, replace_without_majority=replace_without_majority, rejoin=rejoin
         )
         exchange = self._exchange = RosterExchange(
-            ring, identity, gossiper, service, random=service.random, clock=clock
+            ring,
+            identity,
+            gossiper,
+            service,
+            Salvage(ring, service, store, cleanup_executor),
+            random=service.random,
+            clock=clock,
         )
         handoff = self._handoff = Handoff(
             ring,
@@ -586,7 +593,8 @@ class ShardedNode:
         """Accept the loss of the partitions that have no complete replica, and make them available with what is left.
 
         A former node that the roster does not list, such as one that joined after the restored backups were taken, is
-        rejected from then on, because its rows could undo later writes.
+        rejected from then on, because its rows could undo later writes. Copies of different ages are merged. Deleted
+        rows return if only stale copies are left. The rows are readable once :meth:`wait_ready` returns on all nodes.
 
         Args:
             partitions: The partitions whose loss is accepted, or None for all that are lost.

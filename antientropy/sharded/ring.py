@@ -369,12 +369,12 @@ class Ring:
 
     @contextmanager
     def withdraw(self, partitions: frozenset[int]) -> Iterator[None]:
-        """Keep new repair sessions out of ``partitions`` while their release is being saved."""
-        self._withdrawn, self._ranges = partitions, None
+        """Keep new repair sessions out of ``partitions`` while they are being released or salvaged."""
+        self._withdrawn, self._ranges = self._withdrawn | partitions, None
         try:
             yield
         finally:
-            self._withdrawn, self._ranges = frozenset(), None
+            self._withdrawn, self._ranges = self._withdrawn - partitions, None
 
     # --- the Membership protocol ---
 
@@ -392,8 +392,12 @@ class Ring:
             patterns = list(zip(self.roster.owners, *columns, strict=True))
             examples = {patterns[partition]: partition for partition in held}
             replicas = {pattern: self._find_replicas(partition) for pattern, partition in examples.items()}
+            # The holders of a lost partition may all lack rows, so a repair among them must not be confirmed.
+            lost = set(self.roster.find_lost_partitions())
             self._ranges = [
-                ReplicatedRange(PARTITION_RANGES[partition], *replicas[patterns[partition]])
+                ReplicatedRange(
+                    PARTITION_RANGES[partition], *replicas[patterns[partition]], is_complete=partition not in lost
+                )
                 for partition in held
                 if partition not in self._withdrawn
             ]

@@ -282,9 +282,7 @@ class RepairRequest(_message.Message):
     full: _builtins.bool
     """Make every participant rebuild its hash tree first, and verify all of its rows last."""
     force: _builtins.bool
-    """Skip replicas that are down and still report success. Such a repair does not count toward tombstone purging.
-    It also includes stale replicas, which can resurrect deleted rows.
-    """
+    """Skip replicas that are down and still report success. Such a repair does not count toward tombstone purging."""
     trace: _builtins.bool
     """Send an update for every request to a replica."""
     @_builtins.property

@@ -154,7 +154,6 @@ class ValidateRequest(_message.Message):
     REPAIR_FIELD_NUMBER: _builtins.int
     REPAIRED_VERSION_FIELD_NUMBER: _builtins.int
     RANGES_FIELD_NUMBER: _builtins.int
-    FORCED_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     coordinator: _builtins.str
     """The endpoint of the coordinator, which must be a replica of each range."""
@@ -167,8 +166,6 @@ class ValidateRequest(_message.Message):
     the participant accepts older rows only from repair. Versions are encoded as 8 big-endian bytes without trailing
     zeros, so 0 is empty.
     """
-    forced: _builtins.bool
-    """Whether the participant's purge watermarks are ignored, as in CompareRequest."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValidateRequest.Range]:
         """At most 4,096 disjoint ranges in ascending order."""
@@ -182,11 +179,10 @@ class ValidateRequest(_message.Message):
         repair: _builtins.int = ...,
         repaired_version: _builtins.bytes = ...,
         ranges: _abc.Iterable[Global___ValidateRequest.Range] | None = ...,
-        forced: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["coordinator", b"coordinator", "forced", b"forced", "hash_scheme", b"hash_scheme", "keyspace", b"keyspace", "ranges", b"ranges", "repair", b"repair", "repaired_version", b"repaired_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["coordinator", b"coordinator", "hash_scheme", b"hash_scheme", "keyspace", b"keyspace", "ranges", b"ranges", "repair", b"repair", "repaired_version", b"repaired_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -470,11 +466,13 @@ class ExchangeRosterRequest(_message.Message):
     RECREATED_FIELD_NUMBER: _builtins.int
     HAS_MISSED_WRITES_FIELD_NUMBER: _builtins.int
     BLOCKER_FIELD_NUMBER: _builtins.int
+    SALVAGE_PURGED_FIELD_NUMBER: _builtins.int
+    SALVAGE_SETTLED_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     host_id: _builtins.str
     """The host ID that the caller expects at this endpoint."""
     with_watermarks: _builtins.bool
-    """Whether the caller is enrolling, and needs the watermarks."""
+    """Whether the caller is enrolling or recreating partitions, and needs the watermarks."""
     caller: _builtins.str
     """The host ID of the caller."""
     recreated: _builtins.bytes
@@ -483,6 +481,12 @@ class ExchangeRosterRequest(_message.Message):
     """Whether the peer was down or has failed a write since the caller last said so, and should therefore catch up."""
     blocker: _builtins.str
     """The reason why the caller's own handoff cannot finish, in at most 1,000 characters, or nothing."""
+    salvage_purged: _builtins.bytes
+    """The highest purge watermarks of the holders of the lost partitions that an operator is recreating. The peer stops
+    being stale toward them.
+    """
+    salvage_settled: _builtins.bytes
+    """The same for the confirmed holders only. A peer that is stale toward them first drops its older rows."""
     @_builtins.property
     def roster(self) -> Global___Roster: ...
     def __init__(
@@ -496,10 +500,12 @@ class ExchangeRosterRequest(_message.Message):
         recreated: _builtins.bytes = ...,
         has_missed_writes: _builtins.bool = ...,
         blocker: _builtins.str = ...,
+        salvage_purged: _builtins.bytes = ...,
+        salvage_settled: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["roster", b"roster"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocker", b"blocker", "caller", b"caller", "has_missed_writes", b"has_missed_writes", "host_id", b"host_id", "keyspace", b"keyspace", "recreated", b"recreated", "roster", b"roster", "with_watermarks", b"with_watermarks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocker", b"blocker", "caller", b"caller", "has_missed_writes", b"has_missed_writes", "host_id", b"host_id", "keyspace", b"keyspace", "recreated", b"recreated", "roster", b"roster", "salvage_purged", b"salvage_purged", "salvage_settled", b"salvage_settled", "with_watermarks", b"with_watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -511,6 +517,9 @@ class ExchangeRosterResponse(_message.Message):
 
     ROSTER_FIELD_NUMBER: _builtins.int
     WATERMARKS_FIELD_NUMBER: _builtins.int
+    CONFIRMED_FIELD_NUMBER: _builtins.int
+    confirmed: _builtins.bytes
+    """The partitions whose repaired watermark is confirmed, as a bit mask. It is sent with the watermarks."""
     @_builtins.property
     def roster(self) -> Global___Roster: ...
     @_builtins.property
@@ -522,10 +531,11 @@ class ExchangeRosterResponse(_message.Message):
         *,
         roster: Global___Roster | None = ...,
         watermarks: _abc.Iterable[_builtins.bytes] | None = ...,
+        confirmed: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["roster", b"roster"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["roster", b"roster", "watermarks", b"watermarks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed", b"confirmed", "roster", b"roster", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -839,7 +849,6 @@ class CompareRequest(_message.Message):
     FIRST_TOKEN_FIELD_NUMBER: _builtins.int
     TOKENS_AFTER_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
-    FORCED_FIELD_NUMBER: _builtins.int
     PREVIEW_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """The session ID. The coordinator chooses one that is greater than its earlier ones. It is never 0."""
@@ -864,8 +873,6 @@ class CompareRequest(_message.Message):
     """The endpoint of the coordinator, which holds the lease. It appears in messages, and lets a newer session of the
     same coordinator take over.
     """
-    forced: _builtins.bool
-    """Whether to include stale replicas. If set, no tombstones are excluded, regardless of the purge watermarks."""
     preview: _builtins.bool
     """Whether no rows will be streamed, so that the participant checks the watermarks but does not save them."""
     @_builtins.property
@@ -886,12 +893,11 @@ class CompareRequest(_message.Message):
         first_token: _builtins.int = ...,
         tokens_after: _builtins.int = ...,
         owner: _builtins.str = ...,
-        forced: _builtins.bool = ...,
         preview: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["watermarks", b"watermarks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "forced", b"forced", "hash_scheme", b"hash_scheme", "keep_open", b"keep_open", "keyspace", b"keyspace", "owner", b"owner", "preview", b"preview", "root_digest", b"root_digest", "row_count", b"row_count", "sequence", b"sequence", "session", b"session", "tokens_after", b"tokens_after", "watermarks", b"watermarks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "hash_scheme", b"hash_scheme", "keep_open", b"keep_open", "keyspace", b"keyspace", "owner", b"owner", "preview", b"preview", "root_digest", b"root_digest", "row_count", b"row_count", "sequence", b"sequence", "session", b"session", "tokens_after", b"tokens_after", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -263,8 +263,7 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     "-force",
     "--force",
     is_flag=True,
-    help="Exit with 0 instead of 4 if some replicas are down, and include stale replicas. "
-    "That can bring deleted rows back.",
+    help="Go on without replicas that are down, and exit with 0 instead of 4.",
 )
 @click.option("-v", "--verbose", is_flag=True, help="Show the steps of the repair, and all faults and ranges.")
 @click.option("-tr", "--trace", is_flag=True, help="Like -v, with the size and duration of every request.")

@@ -40,7 +40,9 @@ HANDOFF_TIMEOUT_SECONDS_DEFAULT: Final = 24 * 3600.0
 _CONFIRMATION_SECONDS: Final = 10.0
 #: The time that a node may need for an operation that exchanges rosters twice, in addition to ``--timeout``.
 _EXCHANGE_SECONDS: Final = 10.0
-#: The interval at which a change of the replication factor is polled.
+#: The time for which ``recreate`` waits for one more partition to become readable.
+_STALL_SECONDS: Final = 30.0
+#: The interval at which a change of the replication factor or a recreation is polled.
 _POLL_SECONDS: Final = 0.5
 
 _handoff_timeout_option: Final = click.option(
@@ -254,30 +256,60 @@ def setreplicationfactor(options: Options, *, factor: int, handoff_timeout_secon
     )
 
 
+def _wait_until_readable(node: NodeClient) -> None:
+    """Wait until every partition has a majority of complete replicas, or fail with what prevents that."""
+    from antientropy.v1.admin_pb2 import PARTITION_STATE_COMPLETE  # noqa: PLC0415 - keeps --help fast
+
+    last_count, deadline = 0, 0.0
+    while True:
+        view = node.call_ring("DescribeRing")
+        majority, count = view.replication_factor // 2 + 1, 0
+        for entry in view.partitions:
+            if (
+                sum(replica.alive and replica.state == PARTITION_STATE_COMPLETE for replica in entry.replicas)
+                < majority
+            ):
+                count += 1
+        if not count:
+            return
+        problem = f"{format_count(count, 'partition')} cannot be read yet"
+        if sum(member.alive for member in view.members) < majority:
+            raise NodetoolError(f"{problem}: reads need {majority} live nodes; start or add nodes")
+        if count != last_count:
+            last_count, deadline = count, time.monotonic() + _STALL_SECONDS
+        elif time.monotonic() >= deadline:
+            advice = "'nodetool status' shows what each node is waiting for; run this command again to wait longer"
+            raise NodetoolError(f"{problem}: {to_single_line(view.handoff.blocker) or advice}")
+        time.sleep(_POLL_SECONDS)
+
+
 @node_command("nodetool recreate", "nodetool recreate --yes --output json")
 @click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Do not ask for confirmation.")
 def recreate(options: Options, *, is_confirmed: bool) -> None:
     """Make lost partitions available again.
 
-    A partition of a sharded cluster is lost when all nodes that had a complete copy have been removed or have lost
-    their stores. It rejects reads until such a store is restored, or until this command accepts the loss. Rows that
-    other nodes have already received are kept. All members must be up.
+    A partition of a sharded cluster is lost when all nodes that had a complete copy have been removed, have lost
+    their stores or were rolled back. This command merges the copies that are left, and waits until they can be read.
+    Writes and deletions that none of them has are given up. All members must be up.
     """  # noqa: DOC501 - This docstring is the --help text.
     with connect(options) as node:
         lost = [entry.partition for entry in node.call_ring("DescribeRing").partitions if entry.lost]
         if not lost:
+            _wait_until_readable(node)
             options.show({"recreated_count": 0, "lost_count": 0}, "No partitions are lost")
             return
         if not is_confirmed:
-            warning = f"this gives up the missing rows of {format_count(len(lost), 'lost partition')}"
+            warning = f"this gives up any missing writes and deletions of {format_count(len(lost), 'lost partition')}"
             if not sys.stdin.isatty():
                 raise NodetoolError(f"{warning}; confirm with --yes", ExitStatus.USAGE)
             if not click.confirm(f"{warning.capitalize()} ({format_partition_numbers(lost)}). Continue?", err=True):
                 raise NodetoolError("not confirmed; nothing was changed")
-        response = node.call_ring("RecreatePartitions", _EXCHANGE_SECONDS, partitions=lost)
+        response = node.call_ring("RecreatePartitions", HANDOFF_TIMEOUT_SECONDS_DEFAULT, partitions=lost)
+        if not response.lost_count:
+            _wait_until_readable(node)
     options.show(
         {"recreated_count": response.recreated_count, "lost_count": response.lost_count},
-        f"Recreated {format_count(response.recreated_count, 'partition')} without the lost rows",
+        f"Recreated {format_count(response.recreated_count, 'partition')} from the rows that the nodes hold",
     )
     if response.lost_count:
         message = f"the node has meanwhile learned of {format_count(response.lost_count, 'more lost partition')}"

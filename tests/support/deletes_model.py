@@ -572,7 +572,7 @@ class Model:
         replica = self.replicas[name]
         before, purged = replica.watermarks, session.shared.purge_watermarks
         if not self.rules.stale_replica_ignores_confirmation:
-            before = before.with_pardon(session.shared, session.buckets)
+            before = before.with_pardon(purged, session.buckets)
         confirmation = Confirmation(self.get_confirmed_range(session), session.purge_version, purged)
         has_tombstones = any(deleted for _, deleted in replica.rows.values())
         after = replica.ledger.confirm(before, session.number, confirmation, purge=has_tombstones)

@@ -84,7 +84,7 @@ class BatchClient:
         ranges = [selection.token_range for selection in context.ranges]
         joined_ranges = [result.selection.token_range for result in results if result.includes_all_replicas]
         watermarks = await context.run_in_thread(context.watermarks.join, self._repair, joined_ranges, self._as_of)
-        purge_watermarks = codec.NO_PURGE_WATERMARKS if context.options.force else watermarks.purge_watermarks
+        purge_watermarks = watermarks.purge_watermarks
         epoch, roots = await context.run_in_thread(context.replica.roots, ranges, purge_watermarks)
         entries: dict[ValidatedRange, pb.ValidateRequest.Range] = {}
         for result, token_range, root in zip(results, ranges, roots, strict=True):
@@ -102,7 +102,6 @@ class BatchClient:
                 coordinator=context.local_endpoint,
                 hash_scheme=codec.encode_hash_scheme(HASH_VERSION, epoch),
                 ranges=[entries[result] for result in shared],
-                forced=context.options.force,
             )
             if self._as_of and any(result.includes_all_replicas for result in shared):
                 request.repair, request.repaired_version = self._repair, codec.encode_version(self._as_of)

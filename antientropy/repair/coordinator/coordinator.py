@@ -313,8 +313,7 @@ class RepairCoordinator:
         if has_conflicts and self.context.replica.is_scanned and self.context.options.mode is RepairMode.PULL:
             self._record_fault(selection, "rows with the same version conflict; repair without --pull to name all")
         result.peers = list(outcome.peers)
-        if outcome.purge_watermarks is not None:
-            result.purge_watermarks = outcome.purge_watermarks
+        result.purge_watermarks = outcome.purge_watermarks
         if final_step.complete and (not self._repaired_version or final_step.is_settled(self._repaired_version)):
             self._mark_repaired(result, outcome.differences)
 

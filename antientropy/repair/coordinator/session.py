@@ -77,8 +77,8 @@ class SessionResult:
     """The failed peers that are stale."""
     differences: int
     """The number of differing rows that were found."""
-    purge_watermarks: NDArray[np.uint64] | None
-    """The highest purge watermarks of all participants, or None for a forced repair, which ignores them."""
+    purge_watermarks: NDArray[np.uint64]
+    """The highest purge watermarks of all participants."""
     skipped_rows: tuple[str, ...] = ()
     """A description of each of the first rows that could not be repaired, and the number of the others."""
 
@@ -261,9 +261,9 @@ class RepairSession:
                     )
 
     @property
-    def _purge_watermarks(self) -> NDArray[np.uint64] | None:
-        """The versions below which tombstones are left out, or None for a forced repair, which includes all."""
-        return None if self._context.options.force else self._shared_watermarks.purge_watermarks
+    def _purge_watermarks(self) -> NDArray[np.uint64]:
+        """The versions below which tombstones are left out."""
+        return self._shared_watermarks.purge_watermarks
 
     async def _send_compare(self, client: PeerClient, epoch: int, *, keep_open: bool) -> CompareResult:
         """Compare the roots with one peer, and record the watermarks that it reports."""
@@ -273,7 +273,6 @@ class RepairSession:
             self._shared_watermarks,
             epoch=epoch,
             keep_open=keep_open,
-            forced=context.options.force,
             preview=context.options.mode is RepairMode.PREVIEW,
         )
         _check_not_leased(client.endpoint, result)
@@ -332,14 +331,13 @@ class RepairSession:
             {endpoint: self._peer_watermarks[endpoint] for endpoint in self._state_machine.active_peers},
             self._range,
             local=context.local_endpoint,
-            force=context.options.force,
             preview=context.options.mode is RepairMode.PREVIEW,
         )
 
     def _reject_if_stale(self, endpoint: str) -> bool:
         """Exclude a peer, and return True, if the watermarks that it has just been sent make it stale."""
         watermarks, context = self._peer_watermarks[endpoint], self._context
-        if context.options.force or not watermarks.find_stale_buckets(self._shared_watermarks, self._buckets).any():
+        if not watermarks.find_stale_buckets(self._shared_watermarks, self._buckets).any():
             return False
         # If no peer has the purge on record, it is this node's own.
         error = find_stale_error(endpoint, watermarks, self._peer_watermarks, self._buckets)
@@ -354,8 +352,6 @@ class RepairSession:
         ]
         for endpoint in outdated_peers:
             self._state_machine.retry_peer(endpoint, "keeps changing its watermarks")
-        if self._purge_watermarks is None:
-            return bool(outdated_peers)
         # The watermarks must cover every tombstone that was purged before the snapshot opened, so read them again.
         own = await self._context.run_in_thread(self._context.watermarks.read)
         has_purged = bool((own.purge_watermarks > self._purge_watermarks)[self._buckets].any())

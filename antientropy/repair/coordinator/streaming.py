@@ -93,7 +93,7 @@ class SyncTask:
         open_session: Callable[[PeerClient], Coroutine[Any, Any, None]],
         *,
         skip_report: SkipReport,
-        purge_watermarks: NDArray[np.uint64] | None,
+        purge_watermarks: NDArray[np.uint64],
     ) -> None:
         self._skip_report = skip_report
         self._purge_watermarks = purge_watermarks

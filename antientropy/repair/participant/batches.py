@@ -41,11 +41,7 @@ async def validate(registry: SessionRegistry, request: pb.ValidateRequest) -> pb
     agreed_ranges = [part for part in ranges if part not in objections]
     joined_ranges = [part for part in agreed_ranges if entries[part].replicas_hash]
     watermarks = await registry.run_in_thread(registry.watermarks[keyspace].join, request.repair, joined_ranges, as_of)
-    purge_watermarks = (
-        codec.NO_PURGE_WATERMARKS
-        if request.forced
-        else tombstones.merge_versions(remote_watermarks, watermarks.purge_watermarks)
-    )
+    purge_watermarks = tombstones.merge_versions(remote_watermarks, watermarks.purge_watermarks)
     local_roots = await _compute_roots(registry, keyspace, agreed_ranges, purge_watermarks, request.hash_scheme)
 
     response = _Response()

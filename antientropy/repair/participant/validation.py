@@ -188,11 +188,11 @@ class Validator:
                 ),
                 watermarks=codec.encode_watermarks(own, token_range),
             )
-        purge_watermarks = session.purge_watermarks = _get_expiry_versions(request, token_range, shared, own)
+        purge_watermarks = session.purge_watermarks = _get_expiry_versions(token_range, shared, own)
         replica = registry.replicas[keyspace]
         response = await self._compare_roots(replica, token_range, remote_root, purge_watermarks, session.hash_scheme)
         # Send the watermarks even if the roots are equal, because a third replica may hold rows that were purged here.
-        if not (request.forced or own.is_within(shared, tombstones.overlapping_buckets(token_range))):
+        if not own.is_within(shared, tombstones.overlapping_buckets(token_range)):
             response.watermarks.CopyFrom(codec.encode_watermarks(own, token_range))
         if response.equal or not _should_keep_open(request, response):
             return response
@@ -200,7 +200,7 @@ class Validator:
         # The watermarks must cover every tombstone that was purged before the snapshot opened, so read them again.
         own = await registry.run_in_thread(registry.watermarks[keyspace].read)
         if (
-            not np.array_equal(_get_expiry_versions(request, token_range, shared, own), purge_watermarks)
+            not np.array_equal(_get_expiry_versions(token_range, shared, own), purge_watermarks)
             or snapshot.root == remote_root
             or snapshot.epoch != codec.decode_hash_scheme(session.hash_scheme)[1]
         ):
@@ -219,13 +219,12 @@ class Validator:
                 {session.owner: shared},
                 session.token_range,
                 local=self._registry.membership.local_endpoint,
-                force=request.forced,
                 preview=request.preview,
             )
         except StaleReplicaError:
             return watermark_store.read(), False
         is_peer_stale = shared.find_stale_buckets(combined, tombstones.overlapping_buckets(session.token_range)).any()
-        return watermark_store.read(), request.forced or not is_peer_stale
+        return watermark_store.read(), not is_peer_stale
 
     def _validate_request(self, session: ParticipantSession, request: pb.CompareRequest) -> tuple[Root, Watermarks]:
         """Validate all fields of a request before any state changes, and return its root and its watermarks."""
@@ -290,12 +289,8 @@ class Validator:
         return snapshot
 
 
-def _get_expiry_versions(
-    request: pb.CompareRequest, token_range: TokenRange, shared: Watermarks, own: Watermarks
-) -> NDArray[np.uint64]:
+def _get_expiry_versions(token_range: TokenRange, shared: Watermarks, own: Watermarks) -> NDArray[np.uint64]:
     """Return the version of each bucket below which tombstones are left out of a comparison."""
-    if request.forced:
-        return codec.NO_PURGE_WATERMARKS
     return tombstones.combine([shared, own], tombstones.overlapping_buckets(token_range)).purge_watermarks
 
 

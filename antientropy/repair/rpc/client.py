@@ -166,7 +166,6 @@ class PeerClient:
         *,
         epoch: int = 0,
         keep_open: bool = False,
-        forced: bool = False,
         preview: bool = False,
     ) -> CompareResult:
         """Compare the local root with the peer's in one round trip, and open, renew or close the session on the peer.
@@ -178,7 +177,6 @@ class PeerClient:
             watermarks: The combined watermarks of the session. None means all zeros.
             epoch: The hash epoch of ``root``.
             keep_open: Leave the session open even if the roots are equal, so that the peer can receive rows.
-            forced: Include the peer even if a replica is stale. Neither side then excludes any tombstones.
             preview: Whether no rows will be streamed, so that the peer does not save the watermarks.
 
         Returns:
@@ -193,7 +191,6 @@ class PeerClient:
             keep_open=keep_open,
             root_digest=root.digest if root.count else b"",
             row_count=root.count,
-            forced=forced,
             preview=preview,
         )
         if watermarks is not None and watermarks.repaired.any():

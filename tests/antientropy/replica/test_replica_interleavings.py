@@ -50,7 +50,7 @@ def make_peer(version: int) -> Watermarks:
 
 
 def pardon(watermarks: WatermarkStore, version: int) -> None:
-    watermarks.admit_session({"there": make_peer(version)}, FULL, local="here", force=True, preview=False)
+    watermarks.pardon(uniform_versions(version), ALL)
 
 
 CHANGES: dict[str, Callable[[WatermarkStore], object]] = {
@@ -59,7 +59,10 @@ CHANGES: dict[str, Callable[[WatermarkStore], object]] = {
     "inherit": lambda watermarks: watermarks.inherit([make_peer(200)], ALL),
     "renew": lambda watermarks: watermarks.renew(200, ALL),
     "admit": lambda watermarks: watermarks.admit(Watermarks(), ALL, local="here", remote="there"),
-    "admit_session": lambda watermarks: pardon(watermarks, 200),
+    "admit_session": lambda watermarks: watermarks.admit_session(
+        {"there": Watermarks()}, FULL, local="here", preview=False
+    ),
+    "pardon": lambda watermarks: pardon(watermarks, 200),
     "lower_future_fences": lambda watermarks: watermarks.lower_future_fences(50, 40),
 }
 

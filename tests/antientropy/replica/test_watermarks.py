@@ -224,16 +224,6 @@ def test_admission_saves_the_higher_purge_and_for_a_new_replica_the_lower_repair
     assert (read_bucket(store, 0), read_bucket(store, 1)) == ((100, 100, 0), (100, repaired, 60))
 
 
-@pytest.mark.parametrize(("preview", "expected"), [(False, (50, 50, 50)), (True, (0, 0, 0))])
-def test_forced_session_ends_the_staleness_of_whole_buckets_unless_it_is_a_preview(
-    store: MemoryRowStore, watermarks: WatermarkStore, preview: bool, expected: tuple[int, int, int]
-) -> None:
-    token_range = TokenRange(1, 2 * BUCKET_TOKENS - 1)
-    watermarks.admit_session({"there": make_peer(60, 50)}, token_range, local="here", force=True, preview=preview)
-    assert (read_bucket(store, 0), read_bucket(store, 1)) == ((0, 0, 0), expected)
-    assert not watermarks.take_stale_buckets()
-
-
 def test_stored_names_are_stable() -> None:
     assert tombstones.WATERMARK_KEYS == ("fence", "repaired", "purged")
 
@@ -321,9 +311,7 @@ def test_session_rejects_a_stale_local_replica(store: MemoryRowStore, watermarks
     watermarks.join(1, [FULL], 100)
     confirm(watermarks, 1)
     with pytest.raises(StaleReplicaError, match="node1"):
-        watermarks.admit_session(
-            {"node2": make_peer(300, 200)}, bucket_range(0, 1), local="node1", force=False, preview=False
-        )
+        watermarks.admit_session({"node2": make_peer(300, 200)}, bucket_range(0, 1), local="node1", preview=False)
     assert (watermarks.take_stale_buckets(), read_bucket(store)) == ({0, 1}, (100, 100, 0))
 
 

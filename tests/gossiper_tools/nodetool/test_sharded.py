@@ -357,6 +357,20 @@ async def test_forgotten_member_is_shown_and_removed_and_its_partitions_are_recr
 
 
 @pytest.mark.slow
+async def test_recreate_fails_while_the_rows_cannot_be_read(cluster: Cluster) -> None:
+    node, dead = await cluster.start(2, 2)
+    host_id = dead.gossiper.host_id
+    await node.put(b"city", b"Paris")
+    await cluster.stop(dead)
+    await wait_until(lambda: not node.is_member_alive(host_id))
+    await node.remove(host_id, force=True)
+    (await cluster.run(node, "recreate", "--yes")).assert_error(1, "add nodes")
+    await cluster.start(1, 2)
+    await cluster.query(node, "recreate", "--yes")
+    assert await node.get(b"city") == b"Paris"
+
+
+@pytest.mark.slow
 async def test_page_shows_partitions_and_follows_a_handoff(chromium: str, cluster: Cluster) -> None:
     (node,) = await cluster.start(1, 1)
     loop = asyncio.get_running_loop()

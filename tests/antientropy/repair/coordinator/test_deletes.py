@@ -258,7 +258,7 @@ async def test_restored_backup_is_rejected_with_recovery_advice(scenario: Scenar
     assert scenario.stale_pairs in ({("n2:1", "n0:1")}, {("n2:1", "n1:1")})
     assert scenario.take_stale_nodes() == [2]
     assert KEYS[0] in cluster[2].rows(), "a rejection deletes nothing"
-    assert "--force" in scenario.outcomes[-1]
+    assert "aside" in scenario.outcomes[-1]
     assert KEYS[0] not in cluster[0].rows()
     assert KEYS[0] not in cluster[1].rows()
     await scenario.heal()
@@ -338,21 +338,36 @@ async def test_purge_watermarks_survive_replacement_of_every_node_that_purged(sc
     await scenario.heal()
 
 
-async def test_forced_repair_admits_stale_replica_and_may_resurrect_rows(scenario: Scenario) -> None:
-    cluster = scenario.cluster
+@pytest.mark.parametrize("mode", RepairMode)
+async def test_forced_repair_rejects_a_stale_replica(scenario: Scenario, mode: RepairMode) -> None:
     scenario.write(KEYS[0])
+    scenario.write(KEYS[1])
     scenario.back_up(2)
     scenario.write(KEYS[0], delete=True)
     await scenario.repair_and_purge()
     await scenario.restore()
     for node in ALL_NODES:
-        await scenario.repair(node, RepairOptions(force=True, mode=RepairMode.PREVIEW))
-    assert await scenario.repair(0) is RepairState.PARTIAL, "a preview must not end the staleness"
-    scenario.seen_versions = [{}, {}, {}]
-    assert await scenario.repair(0, RepairOptions(force=True)) is RepairState.COMPLETED
-    assert not cluster[0].rows()[KEYS[0]].deleted, "a forced repair should resurrect the row, as documented"
-    assert cluster.is_converged()
-    assert await scenario.repair(0) is RepairState.COMPLETED
+        assert await scenario.repair(node, RepairOptions(force=True, mode=mode)) is not RepairState.COMPLETED
+        assert set(dict(scenario.stale_pairs)) == {"n2:1"}
+    await scenario.heal()
+
+
+@pytest.mark.parametrize("coordinator", ALL_NODES)
+async def test_rows_that_only_a_stale_replica_has_are_kept_as_advised(scenario: Scenario, coordinator: int) -> None:
+    backed_up = {key: scenario.write(key) for key in KEYS}
+    scenario.back_up(2)
+    scenario.write(KEYS[0], delete=True)
+    await scenario.repair_and_purge()
+    await scenario.restore()
+    for node in (0, 1):
+        scenario.store(node).drop_range(TokenRange.full())
+    await scenario.repair(coordinator)
+    assert "all other stores aside" in scenario.outcomes[-1]
+    for node in (0, 1):
+        await scenario.replace(node, MemoryRowStore(), {})
+    await scenario.repair(coordinator)
+    await scenario.repair_and_purge()
+    assert [node.rows() for node in scenario.cluster.nodes] == [backed_up] * 3
 
 
 @pytest.mark.parametrize("between_buckets", [True, False])
@@ -497,7 +512,7 @@ async def apply_random_step(scenario: Scenario, rng: random.Random) -> None:
                 await scenario.purge()
     elif kind == "partial":
         cluster.ring.dead.add(cluster[(node + 1) % 3].endpoint)
-        await scenario.repair(node, RepairOptions(force=rng.random() < 0.5 and not has_stale_replica(scenario)))
+        await scenario.repair(node, RepairOptions(force=rng.random() < 0.5))
         cluster.ring.dead.clear()
     elif kind == "purge":
         await scenario.purge()
@@ -510,10 +525,3 @@ async def apply_random_step(scenario: Scenario, rng: random.Random) -> None:
     elif kind == "wipe" and not scenario.is_sole_watermark_holder(node):
         scenario.backups = [backup for backup in scenario.backups if backup[0] != node]
         await scenario.replace(node, MemoryRowStore(), {})
-
-
-def has_stale_replica(scenario: Scenario) -> bool:
-    """Return True if a replica is stale, in which case a forced repair may legitimately resurrect rows."""
-    watermarks = [node.service.peer_service.watermarks["kv"].read() for node in scenario.cluster.nodes]
-    purge_watermarks = tombstones.merge_versions(*[entry.purge_watermarks for entry in watermarks])
-    return any(bool((entry.repaired < purge_watermarks).any()) for entry in watermarks)

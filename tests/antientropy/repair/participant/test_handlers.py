@@ -320,9 +320,7 @@ async def test_watermarks_are_rejected_without_version_at(peers: PeerNetwork) ->
 
 
 @pytest.mark.parametrize("is_participant_stale", [True, False])
-async def test_no_session_opens_with_a_stale_replica_unless_it_is_forced(
-    peers: PeerNetwork, is_participant_stale: bool
-) -> None:
+async def test_no_session_opens_with_a_stale_replica(peers: PeerNetwork, is_participant_stale: bool) -> None:
     remote, purged = peers.add_node([make_row(1)]), purged_up_to(make_version(HOUR_SECONDS))
     if not is_participant_stale:
         remote.store.purge(purged.purge_watermarks, 0)
@@ -330,8 +328,6 @@ async def test_no_session_opens_with_a_stale_replica_unless_it_is_forced(
     rejection = await expect_rejection(peers.make_client(remote).compare(EMPTY_ROOT, watermarks))
     assert (rejection.kind, remote.service.session_count) == (RejectionKind.STALE_REPLICA, 0)
     assert bool(remote.service.watermarks["kv"].take_stale_buckets()) is is_participant_stale
-    await peers.make_client(remote).compare(EMPTY_ROOT, watermarks, forced=True)
-    assert remote.service.snapshot_count == 1
 
 
 @pytest.mark.parametrize("is_validated", [True, False])
