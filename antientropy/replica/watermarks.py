@@ -98,7 +98,7 @@ class WatermarkStore:
             self._ledger.withdraw(buckets)
             self._stale_buckets.difference_update(np.flatnonzero(buckets).tolist())
             before = self.read()
-            self._save(before, before.with_pardon(purged, buckets))
+            self._save(before, before.with_pardon(purged, buckets).with_purge(purged, buckets))
 
     def lower_future_fences(self, version_max: int, as_of: int) -> bool:
         """Lower the write fences that were set by a clock that ran ahead.

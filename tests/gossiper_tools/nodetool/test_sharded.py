@@ -365,7 +365,8 @@ async def test_recreate_fails_while_the_rows_cannot_be_read(cluster: Cluster) ->
     await wait_until(lambda: not node.is_member_alive(host_id))
     await node.remove(host_id, force=True)
     (await cluster.run(node, "recreate", "--yes")).assert_error(1, "add nodes")
-    await cluster.start(1, 2)
+    await cluster.add(2)
+    await cluster.settle()
     await cluster.query(node, "recreate", "--yes")
     assert await node.get(b"city") == b"Paris"
 
