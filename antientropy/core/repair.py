@@ -16,8 +16,9 @@ Completeness
 ------------
 
 A session is *complete* if every participating replica has, for every key, a row at least as new as any row that any
-participant had when the session started. In pull mode, this is promised only for the local replica, and only for keys
-that have a token to themselves. The decision depends on no clock, and does not require the replicas to become equal:
+participant had when the session started. Nothing is promised for a replica that only sends, as the peers do in pull
+mode. Keys that share a token pass through this node, so if it only sends, the peers receive only its own rows of them.
+The decision depends on no clock, and does not require the replicas to become equal:
 
 * The first passes search without digests, which is cheap, and stream most rows. They prove nothing, because they miss
   rows with equal versions and different content. If the roots still differ afterward, all searches compare digests.
@@ -113,6 +114,8 @@ class Finish:
 
     In a preview, it means that the whole range was searched and that no row would be skipped.
     """
+    resume_at: int | None = None
+    """The token from which another session must continue, if this one is complete only for the tokens before it."""
 
     def is_settled(self, version: int) -> bool:
         """Return True if all writes older than `version` have reached every replica or been superseded there."""
@@ -159,6 +162,7 @@ class SessionStateMachine:
         mode: The repair mode.
         version_at: A function that converts a Unix time to a version. If None, no row is considered to be in flight.
         broken_links: The (source, target) pairs of peers that cannot reach each other. The caller may add to it.
+        send_only: The peers, or ``LOCAL``, that receive no rows.
     """
 
     token_range: TokenRange
@@ -166,6 +170,7 @@ class SessionStateMachine:
     mode: RepairMode = RepairMode.REPAIR
     version_at: Callable[[float], int] | None = None
     broken_links: Collection[tuple[str, str]] = ()
+    send_only: Collection[str] = ()
     rows_differing: int = 0
     """The number of rows that had to be streamed, or that a preview would stream."""
     rows_conflicting: int = 0
@@ -269,6 +274,12 @@ class SessionStateMachine:
         peer = self._states[endpoint]
         return not peer.failure and peer.equal is not None
 
+    def is_receiver(self, endpoint: str) -> bool:
+        """Return True if a peer, or ``LOCAL``, is sent the rows that it lacks."""
+        if self.mode is RepairMode.PULL:
+            return endpoint == LOCAL
+        return endpoint not in self.send_only
+
     def restart(self) -> None:
         """Discard all comparison results, for example after an index rebuild or a change of the purge watermarks."""
         self._clear_comparisons()
@@ -338,7 +349,7 @@ class SessionStateMachine:
 
     def _update_owed_tokens(self, plan: RepairPlan, complete_to: int) -> None:
         """Update the owed tokens from a plan for which digests were compared up to `complete_to`."""
-        targets = slice(1 if self.mode is RepairMode.PULL else None)
+        targets = [number for number, endpoint in enumerate([LOCAL, *self.active_peers]) if self.is_receiver(endpoint)]
         differing = np.union1d(plan.tokens[np.logical_or.reduce(plan.lacks[targets])], plan.colliding_tokens)
         owed = self._owed_tokens
         owed = owed[(owed > np.uint64(complete_to)) | np.isin(owed, differing)]
@@ -369,7 +380,15 @@ class SessionStateMachine:
             return self._wait()
         if has_work and not due_plan.is_idle and self._passes < limits.PASSES_MAX:
             return self._start_streaming(due_plan, complete_to)
-        return Finish(plan, complete=is_covered and not len(self._owed_tokens) and not self._skipped_tokens)
+        is_complete = is_covered and not len(self._owed_tokens) and not self._skipped_tokens
+        return Finish(plan, complete=is_complete, resume_at=self._find_resume_token(complete_to))
+
+    def _find_resume_token(self, complete_to: int) -> int | None:
+        # The rows that a send-only replica lacks differ for good. Once they fill a pass, no search gets beyond them.
+        if not self.send_only or self._skipped_tokens or complete_to >= self.token_range.last:
+            return None
+        token = int(self._owed_tokens[0]) if len(self._owed_tokens) else self._baseline_to + 1
+        return token if self.token_range.first < token <= self.token_range.last else None
 
     def _finish_preview(self, plan: RepairPlan, in_flight: NDArray[np.bool_], complete_to: int) -> Step:
         """Report the rows that a repair would stream, after waiting once for those that may be in flight."""
@@ -403,7 +422,7 @@ class SessionStateMachine:
             without_digests=[
                 replica_numbers[endpoint] - 1 for endpoint, diff in diffs_by_peer.items() if not diff.with_digests
             ],
-            pull=self.mode is RepairMode.PULL,
+            send_only=[number for endpoint, number in replica_numbers.items() if not self.is_receiver(endpoint)],
             # An equal peer is not used as a source, because it has no open session. This node has the same rows.
             broken_links=[
                 (replica_numbers[source], replica_numbers[target])

@@ -240,7 +240,7 @@ class RepairPlan:
         transfers += [Transfer(0, target, self.tokens[is_relayed[target]], is_relay=True) for target in range(count)]
         return [transfer for transfer in transfers if len(transfer.tokens)]
 
-    def find_delivered(self, later: RepairPlan, targets: slice) -> NDArray[np.uint64]:
+    def find_delivered(self, later: RepairPlan, targets: list[int]) -> NDArray[np.uint64]:
         """Return the tokens of the `later` plan at which the replicas `targets` have this plan's winner or a newer row.
 
         Call this only if all transfers of this plan succeeded. A newer version alone proves nothing, because it may
@@ -286,7 +286,7 @@ def plan_repair(
     differences: Sequence[Difference],
     *,
     without_digests: Collection[int] = (),
-    pull: bool = False,
+    send_only: Collection[int] = (),
     broken_links: Collection[tuple[int, int]] = (),
     unsendable: Mapping[int, Collection[int]] | None = None,
     unstorable: Mapping[int, Collection[int]] | None = None,
@@ -297,7 +297,7 @@ def plan_repair(
         differences: The difference of each peer from the same snapshot of the coordinator.
         without_digests: The indices of the differences that were found without comparing digests. These omit rows with
             equal versions and different content.
-        pull: Whether to stream rows to the coordinator only.
+        send_only: The replicas to which no rows are streamed. If the coordinator is one of them, it relays nothing.
         broken_links: The (source, target) pairs of replicas that cannot stream directly. If a row is available only
             over a broken link, the coordinator relays it.
         unsendable: For each replica, the tokens whose rows it cannot send.
@@ -331,13 +331,11 @@ def plan_repair(
             is_listed = np.zeros(len(tokens), np.bool_)
             is_listed[where] = True
             is_uncertain[number] |= conflicts & ~is_listed
+    needs = lacks & ~is_uncertain & ~_mask_tokens(tokens, len(replicas), unstorable)
+    needs[list(send_only)] = False
     sources = _choose_sources(
-        ~lacks & ~is_uncertain & ~_mask_tokens(tokens, len(replicas), unsendable),
-        lacks & ~is_uncertain & ~_mask_tokens(tokens, len(replicas), unstorable),
-        broken_links,
+        ~lacks & ~is_uncertain & ~_mask_tokens(tokens, len(replicas), unsendable), needs, broken_links
     )
-    if pull:
-        sources[1:] = -1
     # A token that collides for one peer is treated as colliding for every peer that differs there.
     colliding_by_peer = [
         np.union1d(diff.colliding, diff.tokens[np.isin(diff.tokens, colliding)]) for diff in differences

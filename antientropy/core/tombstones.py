@@ -38,6 +38,7 @@ A repair with *all* replicas of a range runs as of F, the version of its start t
 3. Once the range is settled with *every* peer, the coordinator confirms it. A replica that has joined that repair since
    it last started, and has not become stale since, sets the repaired watermark of each *whole* bucket to F and saves
    the highest purge watermark. A bucket that a range cuts is never confirmed, so its tombstones are never purged.
+   Neither is a range whose session had a replica that only sends, as in a handoff, because step 2 skipped it.
 4. The confirmation permits purging below the lowest repaired watermark of step 1, if all of them had been confirmed.
    Tombstones are removed only while no session is open, because a peer that was admitted earlier may still send rows.
 

@@ -178,6 +178,7 @@ class SelectedRange:
         replicas: The endpoints of all replicas of the range, including this node.
         is_complete: Whether ``replicas`` is known to list every replica.
         peers: The other replicas that were selected, including those that are down.
+        send_only: The participants, possibly including this node, that receive no rows and so may stay out of sync.
 
     Example:
         >>> from antientropy import SelectedRange, TokenRange
@@ -189,6 +190,7 @@ class SelectedRange:
     replicas: tuple[str, ...]
     is_complete: bool
     peers: tuple[str, ...]
+    send_only: tuple[str, ...] = ()
 
 
 def select_ranges(keyspace: str, options: RepairOptions, membership: Membership) -> list[SelectedRange]:

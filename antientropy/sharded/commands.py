@@ -110,6 +110,7 @@ class Commands:
                 self._check_enough_remain(replies, force=force)
             except ClusterError:
                 await self._set_leaving(is_leaving=False)
+                self._check_no_rejections("cannot decommission")
                 raise
 
     def _check_enough_remain(self, host_ids: Collection[str], *, force: bool) -> None:
@@ -266,4 +267,11 @@ class Commands:
         replies = await self._exchange.exchange_with(self._ring.roster.members)
         roster = self._ring.roster
         if silent := sorted(roster.endpoints[peer] for peer in roster.members.keys() - {self._ring.host_id, *replies}):
+            self._check_no_rejections(action)
             raise ClusterError(f"{action}: no reply from {', '.join(silent)}; start or remove them")
+
+    def _check_no_rejections(self, action: str) -> None:
+        """Raise a ``ClusterError`` if a live member has no room for the roster. Advice to start it would not help."""
+        for host_id in sorted(self._ring.find_live_members()):
+            if rejection := self._exchange.peer_rejections.get(host_id):
+                raise ClusterError(f"{action}: {self._ring.roster.endpoints[host_id]} reports: {rejection}")

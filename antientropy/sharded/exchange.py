@@ -103,6 +103,8 @@ class RosterExchange:
         """The reason why this member's own handoff is stuck. It is sent with every exchange."""
         self.peer_blockers: dict[str, str] = {}
         """The last ``blocker`` of each peer, by host ID."""
+        self.peer_rejections: dict[str, str] = {}
+        """The error of each peer that lacked the resources for the last exchange, such as disk space, by host ID."""
         self.creation_blocker = "the node has just started"
         """The reason why the cluster has not been created yet. It is meaningless once it has been."""
 
@@ -213,6 +215,9 @@ class RosterExchange:
         calls = (self._exchange(host_id, endpoint, template) for host_id, endpoint in peers.items())
         replies = {}
         for host_id, result in zip(peers, await asyncio.gather(*calls, return_exceptions=True), strict=True):
+            self.peer_rejections.pop(host_id, None)
+            if isinstance(result, CallError) and result.code is grpc.StatusCode.RESOURCE_EXHAUSTED:
+                self.peer_rejections[host_id] = result.detail[:_BLOCKER_CHARACTERS_MAX]
             if isinstance(result, CallError | PeerMessageError):
                 is_transient = isinstance(result, CallError) and result.code is grpc.StatusCode.UNAVAILABLE
                 level = logging.DEBUG if is_transient else logging.WARNING

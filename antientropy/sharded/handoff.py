@@ -3,6 +3,8 @@
 Each member works only on its own partitions. It fills those that it has come to own by a bulk copy and a repair, and
 drains those that it no longer owns by a repair. The same repair lets a complete partition catch up on missed writes,
 and prepares it for a new replication factor. Every step can be repeated, so a crash only delays the handoff.
+
+Only the owners of a partition receive rows, so a member whose disk is full can give its partitions away.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from antientropy.core.tokens import BUCKET_LEVEL, TokenRange, node_span
-from antientropy.errors import RepairError, StoreError
+from antientropy.errors import RepairError, StoreError, StoreFullError
 from antientropy.repair.coordinator.streaming import run_concurrently
 from antientropy.repair.membership import SelectedRange
 from antientropy.repair.models import RepairState, RepairUpdate
@@ -158,6 +160,7 @@ class Handoff:
         """The partitions whose release is being saved. Waiters are woken before they are added to ``_undropped``."""
         self._undropped: set[int] = set()
         """The released partitions whose rows are still in the store."""
+        self._drop_error = ""
         self._update: RepairUpdate | None = None
         self._rows_streamed = self._rows_dropped = 0
         self._failed_in: object = None
@@ -225,6 +228,13 @@ class Handoff:
         if involved - live_members and any(are_blocked):
             down = ", ".join(sorted(roster.endpoints[host_id] for host_id in involved - live_members))
             return f"waiting for members that are down: {down}; start them, or use nodetool removenode"
+        return ring.save_error or self._drop_error or self._describe_failed_step(involved)
+
+    def _describe_failed_step(self, involved: set[str]) -> str:
+        ring, roster = self._ring, self._ring.roster
+        for host_id in sorted(involved):
+            if rejection := self._exchange.peer_rejections.get(host_id):
+                return f"cannot exchange rosters with {roster.endpoints[host_id]}: {rejection}"
         if ring.member.find_partitions(PartitionState.ENROLLING) and (silent := self._silent_sponsors & involved):
             return f"cannot exchange rosters with {', '.join(sorted(map(roster.endpoints.__getitem__, silent)))}"
         if self._exchange.blocker:
@@ -351,7 +361,12 @@ class Handoff:
         droppable = [part for part in partitions if is_created and states[part] not in HOLDING_STATES]
         for first, last in _find_runs(droppable):
             token_range = TokenRange(PARTITION_RANGES[first].first, PARTITION_RANGES[last].last)
-            self._rows_dropped += await in_thread(self._executor, self._store.drop_range, token_range)
+            try:
+                self._rows_dropped += await in_thread(self._executor, self._store.drop_range, token_range)
+            except StoreError as error:  # A copy-on-write store needs space even to delete.
+                self._drop_error = self._describe_error(error)
+                raise
+        self._drop_error = ""
         self._undropped.difference_update(partitions)
 
     async def recreate(self, partitions: Sequence[int]) -> None:
@@ -393,11 +408,14 @@ class Handoff:
         try:
             failure = await self._copy_and_repair()
         except (RepairError, StoreError) as error:
-            failure = str(error)
+            failure = self._describe_error(error)
         self._retry_at = now() + self._retry_seconds
         self._retry_seconds = min(2 * self._retry_seconds, _RETRY_SECONDS_MAX)
         # If a partition has moved on, or the roster has changed, the next attempt starts immediately.
         await self._report_blocker(failure if self._get_situation() == self._failed_in else "")
+
+    def _describe_error(self, error: RepairError | StoreError) -> str:
+        return self._ring.describe_full_store(error) if isinstance(error, StoreFullError) else str(error)
 
     def _get_situation(self) -> object:
         return self._ring.digest, self._ring.find_live_members()
@@ -419,7 +437,8 @@ class Handoff:
         outdated_until = min(self._exchange.missed_writes_at, now - _CATCH_UP_INTERVALS * self._interval_seconds)
         may_catch_up = self._may_catch_up()
         partitions = find_pending_partitions(roster, ring.host_id)
-        for partition in complete:
+        # A member receives no rows of a partition that it does not own, so that repair must not count as catching up.
+        for partition in roster.owned_partitions[ring.host_id].intersection(complete):
             sync = self._last_syncs[partition]
             is_outdated = may_catch_up and sync.started_at <= outdated_until
             if is_outdated or (is_factor_new and sync.factor_sequence != roster.factor_sequence):
@@ -454,7 +473,7 @@ class Handoff:
                 await self._service.copy(self._keyspace, source, by_source[source])
             except (RepairError, StoreError) as error:
                 uncopied.update(by_source[source])
-                failures.append(str(error))
+                failures.append(self._describe_error(error))
 
         await run_concurrently(map(copy_from, by_source))
         return uncopied, min(failures, default="")
@@ -489,11 +508,14 @@ class Handoff:
                 continue
             replicas = tuple(sorted(map(roster.endpoints.__getitem__, roster.find_members(partition, LISTED_STATES))))
             peers = tuple(sorted(roster.endpoints[host_id] for host_id in participants - {ring.host_id}))
+            non_owners = participants.difference(roster.owners[partition])
+            send_only = tuple(sorted(roster.endpoints[host_id] for host_id in non_owners))
             token_range = PARTITION_RANGES[partition]
-            last = ranges[-1] if ranges else None
-            if last and (last.token_range.last + 1, last.replicas, last.peers) == (token_range.first, replicas, peers):
-                token_range = TokenRange(ranges.pop().token_range.first, token_range.last)
-            ranges.append(SelectedRange(token_range, replicas, is_complete=True, peers=peers))
+            selection = SelectedRange(token_range, replicas, is_complete=True, peers=peers, send_only=send_only)
+            is_adjacent = bool(ranges) and ranges[-1].token_range.last + 1 == token_range.first
+            if is_adjacent and replace(ranges[-1], token_range=token_range) == selection:
+                selection = replace(selection, token_range=TokenRange(ranges.pop().token_range.first, token_range.last))
+            ranges.append(selection)
         return ranges
 
     async def _finish(

@@ -541,6 +541,7 @@ class ShardedNode:
 
         Raises:
             ClusterError: Too few nodes would remain, the time ran out, or the decommission was cancelled.
+            StoreFullError: The store has no room even for the roster. It needs none for rows.
         """
         await self._commands.decommission(force=force, timeout_seconds=timeout_seconds)
 

@@ -18,7 +18,7 @@ import xxhash
 from google.protobuf.message import DecodeError
 
 from antientropy.core.tombstones import Buckets
-from antientropy.errors import ClusterError, PeerMessageError, StoreCorruptError
+from antientropy.errors import ClusterError, PeerMessageError, StoreCorruptError, StoreFullError
 from antientropy.repair.membership import ReplicatedRange
 from antientropy.replica.indexed import in_thread
 from antientropy.sharded import codec
@@ -109,6 +109,8 @@ class Ring:
         """True from the start, and after finding that rows are missing, until the owned partitions are complete."""
         self.rejection = ""
         """The reason why this node cannot join the cluster that it has found, or an empty string."""
+        self.save_error = ""
+        """The error of the last change to the roster if the store had no room for it, or an empty string."""
         self._marker = CommitMarker(gossiper.config.data_dir, store)
 
     async def load(self) -> tuple[Roster, bool]:
@@ -211,6 +213,13 @@ class Ring:
     def is_removed(self) -> bool:
         """True if this member has been removed from the cluster."""
         return bool(self.host_id) and self.roster.is_removed(self.member)
+
+    def describe_full_store(self, error: StoreFullError) -> str:
+        """Return ``error`` with the name of this node, and with the way out that needs no space."""
+        return (
+            f"{self._gossiper.endpoint} is full; make room on it, or stop it and run nodetool removenode "
+            f"{self._gossiper.host_id} on another node ({error})"
+        )
 
     def is_member_alive(self, host_id: str) -> bool:
         """Return True if gossip has seen the member ``host_id`` itself alive at its endpoint."""
@@ -346,9 +355,14 @@ class Ring:
 
         try:
             await in_thread(self._executor, save)
-        except BaseException:
+        except BaseException as error:
             self._closed_partitions = None  # The next update makes the store match the roster in memory again.
+            if isinstance(error, StoreFullError):
+                self.save_error = self.describe_full_store(error)
+                raise StoreFullError(self.save_error) from error
             raise
+        if roster != self.roster:
+            self.save_error = ""
         was_complete = set(self.member.find_partitions(PartitionState.COMPLETE) if self.host_id else ())
         has_lost_rows = not was_complete.isdisjoint(member.find_partitions(PartitionState.FILLING))
         has_lost_rows |= roster.created_at != self.roster.created_at

@@ -271,7 +271,7 @@ def translate_errors(path: Path, action: str) -> Iterator[None]:
         yield
     except lmdb.MapFullError as error:
         raise StoreFullError(
-            f"{path}: cannot {action}: map_bytes_max reached. Nothing was changed; increase the limit"
+            f"{path}: cannot {action}: map_bytes_max reached. Nothing was changed; restart with a higher limit"
         ) from error
     except _LMDB_DAMAGE_ERRORS as error:
         raise StoreCorruptError(f"{path}: not a usable row store ({error}); {REBUILD_ADVICE}") from error

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from antientropy import limits
@@ -263,7 +264,7 @@ class RepairCoordinator:
         await self._confirm()
 
     async def _repair_range(self, result: ValidatedRange) -> None:
-        """Run one session and record its outcome.
+        """Run the sessions of one range, usually a single one, and record the outcome.
 
         Raises:
             RangeLeasedError: Another repair holds the range.
@@ -278,9 +279,17 @@ class RepairCoordinator:
             return
         fraction_span = self._finished_count / len(context.ranges), (self._finished_count + 1) / len(context.ranges)
         watermarks = {endpoint: self._batch_client.peer_watermarks[endpoint] for endpoint in peers}
-        session = RepairSession(context, self.progress, selection.token_range, watermarks, fraction_span=fraction_span)
+        create_session = partial(
+            RepairSession, context, self.progress, fraction_span=fraction_span, send_only=selection.send_only
+        )
         try:
-            outcome = await session.run()
+            outcome = await create_session(selection.token_range, watermarks).run()
+            # A peer that has failed in one part of the range must not count as in sync because of the next part.
+            while (first := outcome.final_step.resume_at) is not None and not outcome.failures:
+                if reason := self._describe_ring_change(selection):
+                    self._record_fault(selection, reason)
+                    return
+                outcome = await create_session(TokenRange(first, selection.token_range.last), watermarks).run()
         except StaleReplicaError as error:
             self._stale_errors[str(error)] = error
             self._record_fault(selection, str(error))
@@ -303,7 +312,10 @@ class RepairCoordinator:
         if not final_step.complete and not outcome.skipped_rows:
             self._record_fault(selection, "too many rows differ to fix in one repair; run the repair again")
         elif (
-            final_step.complete and final_step.remaining is not None and self.context.options.mode is RepairMode.REPAIR
+            final_step.complete
+            and final_step.remaining is not None
+            and not selection.send_only
+            and self.context.options.mode is RepairMode.REPAIR
         ):
             self.progress.report_detail(
                 f"Tokens {selection.token_range} were written to during this repair; normal replication will sync them"
@@ -315,7 +327,10 @@ class RepairCoordinator:
         result.peers = list(outcome.peers)
         if outcome.purge_watermarks is not None:
             result.purge_watermarks = outcome.purge_watermarks
-        if final_step.complete and (not self._repaired_version or final_step.is_settled(self._repaired_version)):
+        if final_step.complete and selection.send_only:
+            # A confirmation would permit purging tombstones that a send-only replica lacks, and it may yet stay.
+            self._synced.append(replace(selection, peers=tuple(sorted(result.peers))))
+        elif final_step.complete and (not self._repaired_version or final_step.is_settled(self._repaired_version)):
             self._mark_repaired(result, outcome.differences)
 
     # --- confirmation ---

@@ -8,7 +8,7 @@ differ. Heartbeats keep the session alive during long steps. All leases and snap
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -24,6 +24,7 @@ from antientropy.core.hashing import EPOCH_MAX, is_newer_epoch, next_epoch
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.modes import RepairMode
 from antientropy.core.repair import (
+    LOCAL,
     Compare,
     DiffResult,
     Finish,
@@ -101,6 +102,7 @@ class RepairSession:
         token_range: The range to repair.
         peers: The watermarks that each participating peer has reported, by endpoint.
         fraction_span: The overall progress of the repair at the start and at the end of this session.
+        send_only: The endpoints of the participants that receive no rows.
     """
 
     def __init__(
@@ -111,6 +113,7 @@ class RepairSession:
         peers: Mapping[str, tombstones.Watermarks],
         *,
         fraction_span: tuple[float, float],
+        send_only: Collection[str] = (),
     ) -> None:
         config = context.config
         self._context = context
@@ -127,6 +130,7 @@ class RepairSession:
             context.options.mode,
             config.version_at,
             progress.broken_links,
+            send_only=[LOCAL if endpoint == context.local_endpoint else endpoint for endpoint in send_only],
         )
         self._buckets = tombstones.overlapping_buckets(token_range)
         self._peer_watermarks = dict(peers)

@@ -18,7 +18,6 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core.modes import RepairMode
 from antientropy.core.repair import LOCAL, SessionStateMachine
 from antientropy.core.rows import Row
 from antientropy.core.skipped_rows import SkippedRows
@@ -195,6 +194,11 @@ class SyncTask:
         except SessionLostError as error:
             self._state_machine.retry_peer(source.endpoint, error.detail)
         except PeerError as error:
+            if not self._state_machine.is_receiver(LOCAL):
+                # This node cannot relay the rows, so no later step would reveal the cause, such as a full disk.
+                reason = f"did not receive rows from {source.endpoint}: {error.detail}"
+                self._state_machine.mark_failed(target.endpoint, reason)
+                return False
             # The next comparison will show whether one of the peers has failed or only the link between them.
             self._progress.add_broken_link(source.endpoint, target.endpoint)
             self._progress.report(
@@ -208,12 +212,13 @@ class SyncTask:
         return False
 
     async def _sync_colliding_tokens(self, plan: RepairPlan) -> bool:
-        """Sync rows whose keys share a token: fetch them from all peers and, except in pull mode, push them back."""
+        """Sync rows whose keys share a token: fetch them from all peers and push them back to the receivers."""
         all_succeeded = True
-        for index, client in enumerate(self._clients, start=1):
-            all_succeeded &= await self._stream_in_pages(client, None, plan.colliding[index])
-        if self._context.options.mode is not RepairMode.PULL:
-            for client in self._clients:
+        if self._state_machine.is_receiver(LOCAL):
+            for index, client in enumerate(self._clients, start=1):
+                all_succeeded &= await self._stream_in_pages(client, None, plan.colliding[index])
+        for client in self._clients:
+            if self._state_machine.is_receiver(client.endpoint):
                 all_succeeded &= await self._stream_in_pages(None, client, plan.colliding_tokens)
         return all_succeeded
 

@@ -24,7 +24,7 @@ These invariants hold:
    source is a holder that has been COMPLETE since it enrolled, and is not a backup or stale. A partition without a
    source is *lost*, whatever rows its holders have, until an operator accepts the loss.
 6. DRAINING accepts no writes. It becomes NONE only through a full repair that started in that state, and only if every
-   owner participated and reported afterward that it is COMPLETE.
+   owner participated as an owner and reported afterward that it is COMPLETE. A handoff streams rows only to owners.
 7. The replication factor belongs to the cluster. After an operator has changed it, each member adopts it once all
    owners of its partitions are complete and it has repaired them with a read quorum. Until all members have, placement
    follows the higher factor and quorums the lower one. A higher factor therefore never needs copies that do not exist
@@ -501,5 +501,6 @@ def can_release(
     """
     complete = {member.host_id for member in replies if member.partitions[partition] == PartitionState.COMPLETE}
     is_full = _is_full(before, partition, participants)
-    has_owners = complete.intersection(participants).issuperset(roster.owners[partition])
+    # A member that has become an owner since, for example by cancelling its decommission, was sent no rows.
+    has_owners = complete.intersection(participants, before.owners[partition]).issuperset(roster.owners[partition])
     return is_full and has_owners and roster.are_owners_complete(partition)

@@ -110,7 +110,8 @@ def test_unknown_digests_never_cause_a_redundant_copy(replicas: list[Replica], u
 @given(st.lists(replica_strategy, min_size=2, max_size=4))
 def test_pull_brings_rows_to_the_coordinator_only(replicas: list[Replica]) -> None:
     plan = plan_repair(
-        [difference(to_digests(replicas[0]), to_digests(replica)) for replica in replicas[1:]], pull=True
+        [difference(to_digests(replicas[0]), to_digests(replica)) for replica in replicas[1:]],
+        send_only=range(1, len(replicas)),
     )
     after = apply_plan(plan, replicas)
     assert after[1:] == replicas[1:]

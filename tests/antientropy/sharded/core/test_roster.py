@@ -260,6 +260,12 @@ def test_release_needs_every_owner_to_have_participated_and_to_be_complete_after
     assert not can_release(roster(me), roster(me), 0, {"me"}, [])
 
 
+def test_release_does_not_rely_on_a_member_that_was_leaving_during_the_repair() -> None:
+    me, a, b = member("me", DRAINING, is_leaving=True), member("a", COMPLETE), member("b", COMPLETE)
+    before = roster(me, a, member("b", COMPLETE, is_leaving=True))
+    assert not can_release(before, roster(me, a, b), 0, {"me", "a", "b"}, [a, b])
+
+
 def test_peer_cannot_change_the_local_entry() -> None:
     me = member("me", COMPLETE, sequence=5)
     assert merge_peer_roster(roster(me), "me", roster(member("me"), member("a"))) == (
