@@ -107,6 +107,7 @@ class Cluster:
                 listen="127.0.0.1:0",
                 seeds=tuple(node.gossiper.endpoint for node in self.nodes[:1]),
                 host_id=generate_host_id(self._rng),
+                data_dir=self._directory / f"gossip{number}",
                 rack=f"rack{number % racks}",
                 acceptable_pause_seconds=60,  # All nodes share one interpreter.
             )

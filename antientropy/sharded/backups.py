@@ -38,9 +38,9 @@ class CommitMarker:
     After a power failure its position may be too low, but it is never too high.
     """
 
-    def __init__(self, data_dir: Path | None, store: RowStore) -> None:
+    def __init__(self, data_dir: Path, store: RowStore) -> None:
         self._store = store
-        self._path = None if data_dir is None else Path(data_dir) / MARKER_NAME
+        self._path = data_dir / MARKER_NAME
         self._lock = threading.Lock()
         self._generation: int | None = None
         self.has_new_commits = False
@@ -48,12 +48,12 @@ class CommitMarker:
 
     def exists(self) -> bool:
         """Return True if any store has been used with this data directory."""
-        return self._path is not None and self._path.exists()
+        return self._path.exists()
 
     def is_store_behind(self, generation: int) -> bool:
         """Return True unless the store, which was last used in ``generation``, is known to have all of its commits."""
         try:
-            recorded = "" if self._path is None else read_file(self._path).decode(errors="replace")
+            recorded = read_file(self._path).decode(errors="replace")
         except OSError:
             recorded = ""
         if not _POSITION_PATTERN.fullmatch(recorded):
@@ -73,11 +73,10 @@ class CommitMarker:
     def _record(self, generation: int, *, is_durable: bool) -> None:
         with self._lock:
             position = _format_position(generation, self._store.commit_count)
-            if self._path is not None:
-                try:
-                    _overwrite(self._path, position.encode(), is_durable=is_durable)
-                except OSError as error:
-                    raise StoreError(f"cannot write {self._path}: {error.strerror}") from None
+            try:
+                _overwrite(self._path, position.encode(), is_durable=is_durable)
+            except OSError as error:
+                raise StoreError(f"cannot write {self._path}: {error.strerror}") from None
             self._generation = generation
             if not is_durable:
                 self.has_new_commits = True

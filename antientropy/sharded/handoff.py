@@ -211,7 +211,7 @@ class Handoff:
         if rivals := self._exchange.find_rivals():
             return (
                 f"the cluster has split: this node and {', '.join(rivals)} have removed each other, and hold different "
-                "rows; stop one side, and add its nodes again with empty stores"
+                "rows; stop one side, and add its nodes again with empty stores and empty data directories"
             )
         if roster.is_changing_factor:  # Every member must adopt the factor, whichever partitions it holds.
             partitions = set(range(PARTITIONS))

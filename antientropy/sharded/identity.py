@@ -41,7 +41,8 @@ _WAIT_INTERVALS: Final = 20
 #: How long the heartbeat of a crashed member must not advance before it is replaced. It may be merely unreachable.
 _SILENCE_INTERVALS: Final = 10
 _COPY_ADVICE: Final = (
-    "so this node is a copy; stop the original to move it, or use another cluster_name to test a backup"
+    "so this node is a copy; stop the original to move it, or add this one as a new node, "
+    "with an empty store, an empty data directory and no configured host_id"
 )
 
 
@@ -210,7 +211,7 @@ class Identity:
             is_replaced = listed in find_replaced_members(known) and not known.find_endangered_partitions(host_id)
             return REMOVED_MESSAGE if is_replaced or known.is_removed(local) else ""
         if listed is None and host_id in known.removed and not self._rejoin:
-            return "this node has left the cluster or was removed; set rejoin, or start it with an empty data directory"
+            return "this node has left the cluster or was removed; start it with rejoin=True (kvstore serve --rejoin)"
         return ""
 
     def _find_target(self, known: Roster) -> Member | None:
@@ -233,7 +234,8 @@ class Identity:
         elif self._needs_majority and reached_count < count_majority(len(known.members)):
             reason = (
                 f"only {reached_count} of {len(known.members)} members are alive, so the others may be on the other "
-                "side of a network partition; set replace_without_majority if they are gone for good"
+                "side of a network partition; if they are gone for good, use replace_without_majority=True "
+                "(kvstore serve --replace-without-majority)"
             )
         else:
             return ""

@@ -29,6 +29,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Final, Self
 
@@ -94,8 +95,8 @@ class ShardedNode:
     Placement follows Dynamo (DeCandia et al., 2007), and :mod:`antientropy.sharded.core.quorum` describes the quorums.
 
     Args:
-        gossiper: A gossiper that has not been started. Its ``data_dir`` keeps the node's identity, and the evidence
-            that the store is not a backup. Without one, every restart counts as the restore of a backup.
+        gossiper: A gossiper that has not been started. It must have a ``data_dir``, which keeps the node's identity,
+            and the evidence that the store has not been rolled back.
         store: The local rows. It must be empty when the node first starts, and it also keeps the list of members.
         replication_factor: The number of copies of each row in a new cluster, 3 by default. An existing cluster rejects
             a node that is configured with another value than its own.
@@ -124,14 +125,15 @@ class ShardedNode:
 
     Raises:
         ConfigError: A setting is out of range, ``config`` sets ``version_at`` or other credentials than the gossiper's,
-            or the store does not accept values of ``VALUE_BYTES_MAX``.
+            the gossiper has no ``data_dir``, or the store does not accept values of ``VALUE_BYTES_MAX``.
 
     Example:
         >>> import asyncio
+        >>> from pathlib import Path
         >>> from antientropy import MemoryRowStore, ShardedNode
         >>> from gossiper import AsyncGossiper, GossipConfig
         >>> async def main():
-        ...     gossiper = AsyncGossiper(GossipConfig.local())
+        ...     gossiper = AsyncGossiper(GossipConfig(cluster_name="demo", listen="127.0.0.1:0", data_dir=Path("node")))
         ...     async with ShardedNode(gossiper, MemoryRowStore(), replication_factor=1) as node:
         ...         await node.put(b"city", b"Paris")
         ...         print(await node.get(b"city"))
@@ -159,6 +161,7 @@ class ShardedNode:
         clock: Callable[[], float] = time.time,
     ) -> None:
         _check_arguments(gossiper, store, replication_factor, request_timeout_seconds)
+        data_dir = _require_data_dir(gossiper)
         self.gossiper: Final = gossiper
         self.store: Final = store
         self.keyspace: Final = keyspace
@@ -168,7 +171,7 @@ class ShardedNode:
         # Dropping a partition can take seconds, and must delay neither a commit nor the reply to a peer's roster.
         self._executors = [ThreadPoolExecutor(1, f"antientropy {name}") for name in ("roster", "cleanup", "commit")]
         roster_executor, cleanup_executor, commit_executor = self._executors
-        ring = self._ring = Ring(gossiper, store, roster_executor, replication_factor)
+        ring = self._ring = Ring(gossiper, store, roster_executor, replication_factor, data_dir)
         service = RepairService(
             {keyspace: store},
             ring,
@@ -695,6 +698,13 @@ def _check_arguments(gossiper: object, store: RowStore, factor: int | None, time
         problems.append(f"the store's value_bytes_max must be at least {VALUE_BYTES_MAX}, got {store.value_bytes_max}")
     if problems:
         raise ConfigError(problems)
+
+
+def _require_data_dir(gossiper: AsyncGossiper) -> Path:
+    # Each restart would otherwise leave a dead member in the roster, which blocks handoffs and counts against quorums.
+    if gossiper.config.data_dir is None:
+        raise ConfigError(["a ShardedNode must keep its identity across restarts; set data_dir on its gossiper"])
+    return Path(gossiper.config.data_dir)
 
 
 def _complete_config(config: RepairConfig | None, gossiper: AsyncGossiper) -> RepairConfig:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 import numpy as np
@@ -82,10 +83,16 @@ class Ring:
         store: The store that holds the rows and the roster.
         executor: The executor for writes to the store's metadata.
         configured_factor: The replication factor that the cluster must have, or None to accept any.
+        data_dir: The gossiper's data directory.
     """
 
     def __init__(
-        self, gossiper: AsyncGossiper, store: RowStore, executor: Executor, configured_factor: int | None
+        self,
+        gossiper: AsyncGossiper,
+        store: RowStore,
+        executor: Executor,
+        configured_factor: int | None,
+        data_dir: Path,
     ) -> None:
         self._configured_factor = configured_factor
         self._gossiper = gossiper
@@ -111,7 +118,7 @@ class Ring:
         """The reason why this node cannot join the cluster that it has found, or an empty string."""
         self.save_error = ""
         """The error of the last change to the roster if the store had no room for it, or an empty string."""
-        self._marker = CommitMarker(gossiper.config.data_dir, store)
+        self._marker = CommitMarker(data_dir, store)
 
     async def load(self) -> tuple[Roster, bool]:
         """Return the stored roster, and whether this node has run before. The gossiper must have started.
@@ -170,8 +177,8 @@ class Ring:
         if self.roster.is_used:
             return (
                 "this node has met an older cluster of the same name, and both have been written to, so neither has "
-                "all rows; stop the nodes of one cluster, export its rows if they are needed, and add them to the "
-                "other with empty stores"
+                "all rows; to keep those of this node's cluster, restart it out of reach of the other and scan it; "
+                "then add its nodes to the other with empty stores and empty data directories"
             )
         return (
             f"the cluster has replication factor {factor}, but this node is configured with {own_factor}; remove its "
@@ -184,14 +191,14 @@ class Ring:
             if self._store.row_count:
                 raise ClusterError(
                     "the store has rows, but has never been part of a sharded cluster; start with an empty store, and "
-                    "write the rows to their replicas"
+                    "write the rows through the node"
                 )
             self._store.write_metadata(HOST_ID_KEY, host_id.encode())
             return Roster()
         if owner != host_id.encode():
             raise ClusterError(
                 f"the store belongs to host ID {(owner or b'').decode(errors='replace')}, but this node is {host_id}; "
-                "give the gossiper the data_dir that it had before, or set its host_id"
+                "start it with the complete data directory that it had before, or with an empty store"
             )
         try:
             return codec.decode_roster(pb.Roster.FromString(data))

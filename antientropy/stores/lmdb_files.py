@@ -442,7 +442,7 @@ def check_data_file(path: Path) -> None:
         return
     if not file.stat().st_size:  # LMDB would silently create a new store.
         raise StoreCorruptError(
-            f"{file} is empty, so this replica has lost all of its rows. Restore the file from a copy, or remove it to "
+            f"{file} is empty, so this replica has lost all of its rows. Remove the file to "
             "start with an empty store that the other replicas will fill"
         )
     if file.stat().st_size >= _read_expected_size(file):

@@ -43,8 +43,8 @@ async def world(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator
         yield request.param(tmp_path / "ca", stack)
 
 
-def make_member(world: World) -> AsyncGossiper:
-    settings = make_settings(world.issue())
+def make_member(world: World, data_dir: Path) -> AsyncGossiper:
+    settings = make_settings(world.issue()) | {"data_dir": data_dir}
     return AsyncGossiper(GossipConfig(cluster_name="shop", listen="127.0.0.1:0", interval_seconds=0.1, **settings))
 
 
@@ -63,8 +63,10 @@ async def assert_admits_only_administrators(world: World, address: str, *methods
 
 
 @pytest.mark.parametrize("is_plain_server", [True, False])
-async def test_admin_services_on_an_application_server_require_an_operator(world: World, is_plain_server: bool) -> None:
-    async with ShardedNode(make_member(world), MemoryRowStore(), replication_factor=1) as node:
+async def test_admin_services_on_an_application_server_require_an_operator(
+    world: World, is_plain_server: bool, tmp_path: Path
+) -> None:
+    async with ShardedNode(make_member(world, tmp_path / "member"), MemoryRowStore(), replication_factor=1) as node:
         tls = node.gossiper.credentials
         roles = ("node", "client", "operator")
         server = grpc.aio.server() if is_plain_server else new_server(calls_max=100, tls=tls, roles=roles)
@@ -84,13 +86,15 @@ async def test_admin_services_on_an_application_server_require_an_operator(world
 
 
 @pytest.mark.parametrize("is_sharded", [False, True])
-async def test_every_method_on_the_port_of_a_member_admits_exactly_its_roles(world: World, is_sharded: bool) -> None:
+async def test_every_method_on_the_port_of_a_member_admits_exactly_its_roles(
+    world: World, is_sharded: bool, tmp_path: Path
+) -> None:
     async def echo(request: bytes, _: object) -> bytes:
         return request
 
     name = "gossiper.v1.GossipAdminService2"  # A similar name must not make it an admin service.
     service = grpc.method_handlers_generic_handler(name, {"Echo": grpc.unary_unary_rpc_method_handler(echo)})
-    member = make_member(world)
+    member = make_member(world, tmp_path / "member")
     member.add_service(lambda server: server.add_generic_rpc_handlers([service]))
     AsyncSharedMap(member, "flags")
     map_methods = [method for method in ADMIN_METHODS if "MapAdmin" in method]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -138,7 +139,8 @@ async def test_repair_names_a_damaged_replica_and_repairs_the_others(
 
 async def test_sharded_node_with_a_damaged_store_fails_and_is_not_ready(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path, durable=False) as store:
-        async with ShardedNode(AsyncGossiper(GossipConfig.local()), store, replication_factor=1) as node:
+        gossiper = AsyncGossiper(replace(GossipConfig.local(), data_dir=tmp_path / "gossip"))
+        async with ShardedNode(gossiper, store, replication_factor=1) as node:
             await node.wait_ready(timeout_seconds=30)
             await node.write({row.key: row.value for row in ROWS})
             assert not node.gossiper.not_ready_reason()

@@ -8,6 +8,7 @@ import os
 import tempfile
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from itertools import pairwise
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
@@ -493,8 +494,8 @@ def test_misuse_is_rejected() -> None:
         replicator.repair()
 
 
-async def test_sharded_node_does_not_share_its_gossiper() -> None:
-    first, second = AsyncGossiper("toy"), AsyncGossiper("toy")
+async def test_sharded_node_does_not_share_its_gossiper(tmp_path: Path) -> None:
+    first, second = AsyncGossiper("toy", data_dir=tmp_path / "1"), AsyncGossiper("toy", data_dir=tmp_path / "2")
     AsyncReplicator(first, "own", list, len)
     with pytest.raises(ConfigError, match="replicator"):
         ShardedNode(first, MemoryRowStore())

@@ -6,6 +6,8 @@ import asyncio
 import shutil
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -554,8 +556,8 @@ async def test_invalid_write_has_no_effect(cluster: ShardedCluster, changes: Any
     assert cluster.stores[1].row_count == 0
 
 
-async def test_node_rejects_a_store_or_a_config_that_would_break_handoff() -> None:
-    gossiper = AsyncGossiper(GossipConfig.local())
+async def test_node_rejects_a_store_or_a_config_that_would_break_handoff(tmp_path: Path) -> None:
+    gossiper = AsyncGossiper(replace(GossipConfig.local(), data_dir=tmp_path))
     with pytest.raises(ConfigError, match="value_bytes_max"):
         ShardedNode(gossiper, MemoryRowStore(value_bytes_max=1_000))
     with pytest.raises(ConfigError, match="version_at"):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
@@ -471,8 +473,10 @@ async def test_store_that_does_not_belong_to_the_node_is_rejected(cluster: Shard
         await cluster.start(1)
 
 
-async def test_bad_arguments_get_one_clear_error() -> None:
-    gossiper = AsyncGossiper(GossipConfig.local())
+async def test_bad_arguments_get_one_clear_error(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="data_dir"):
+        ShardedNode(AsyncGossiper(GossipConfig.local()), MemoryRowStore())
+    gossiper = AsyncGossiper(replace(GossipConfig.local(), data_dir=tmp_path))
     with pytest.raises(ConfigError, match="replication_factor"):
         ShardedNode(gossiper, MemoryRowStore(), replication_factor=0)
     async with gossiper:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -43,7 +44,8 @@ def check_import(event, arguments):
         assert threading.current_thread().name not in {"MainThread", "gossiper"}, "an import stalls an event loop"
 
 async def main():
-    plain, sharded = (AsyncGossiper(GossipConfig.local()) for _ in range(2))
+    plain = AsyncGossiper(GossipConfig.local())
+    sharded = AsyncGossiper("test", listen="127.0.0.1:0", data_dir=sys.argv[1])
     async with plain, ShardedNode(sharded, MemoryRowStore()):
         for member, module in (plain, "gossiper.admin"), (sharded, "antientropy.repair.admin"):
             assert module not in sys.modules
@@ -56,5 +58,5 @@ asyncio.run(main())
 """
 
 
-def test_admin_code_is_imported_by_a_worker_thread_at_the_first_call() -> None:
-    subprocess.run([sys.executable, "-c", SHARDED_NODE], check=True, timeout=100)
+def test_admin_code_is_imported_by_a_worker_thread_at_the_first_call(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-c", SHARDED_NODE, tmp_path], check=True, timeout=100)

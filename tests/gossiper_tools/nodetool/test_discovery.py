@@ -121,8 +121,8 @@ async def test_call_outlives_the_age_limit_of_its_connection(
         assert (await run("drain")).status == 0
 
 
-async def test_sharded_node_rejects_commands_until_it_has_started(name: str, run: Run) -> None:
-    member = AsyncGossiper(name)
+async def test_sharded_node_rejects_commands_until_it_has_started(name: str, run: Run, tmp_path: Path) -> None:
+    member = AsyncGossiper(name, data_dir=tmp_path)
     ShardedNode(member, MemoryRowStore())
     async with member:  # This opens the port, but does not load the roster.
         (await run("assassinate", "127.0.0.1:1")).assert_error(5, "starting")

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -46,11 +47,13 @@ class Hooks:
 @dataclass
 class Cluster:
     capsys: pytest.CaptureFixture[str]
+    directory: Path
     nodes: list[ShardedNode] = field(default_factory=list)
     hooks: Hooks = field(default_factory=Hooks)
 
     async def add(self, replication_factor: int | None, **settings: Any) -> ShardedNode:
         config = GossipConfig.local(seeds=tuple(node.gossiper.endpoint for node in self.nodes[:1]))
+        settings.setdefault("data_dir", Path(mkdtemp(dir=self.directory)))
         node = ShardedNode(
             AsyncGossiper(replace(config, **settings)),
             MemoryRowStore(),
@@ -115,8 +118,8 @@ async def wait_until(condition: Callable[[], object]) -> None:
 
 
 @pytest.fixture
-async def cluster(capsys: pytest.CaptureFixture[str]) -> AsyncIterator[Cluster]:
-    started = Cluster(capsys)
+async def cluster(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> AsyncIterator[Cluster]:
+    started = Cluster(capsys, tmp_path)
     yield started
     await asyncio.gather(*(node.stop() for node in started.nodes))
 
