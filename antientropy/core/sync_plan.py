@@ -249,8 +249,8 @@ class RepairPlan:
         tokens, own, other = np.intersect1d(self.tokens, later.tokens, assume_unique=True, return_indices=True)
         is_delivered = np.logical_and.reduce((~self.lacks | (self.sources >= 0))[targets][:, own])
         winners = self.winners.take(own)
-        for states in later.replica_rows[targets]:
-            is_delivered &= ~_wins(winners, states.take(other))
+        for target in targets:
+            is_delivered &= ~_wins(winners, later.replica_rows[target].take(other))
         delivered_tokens: NDArray[np.uint64] = tokens[is_delivered]
         return delivered_tokens
 

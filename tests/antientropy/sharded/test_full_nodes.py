@@ -31,7 +31,7 @@ async def start_decommission(cluster: ShardedCluster, number: int) -> None:
 @pytest.mark.parametrize("pass_rows_max", [limits.PASS_ROWS_MAX, 20])
 @in_cluster
 async def test_full_node_that_missed_writes_leaves_and_passes_on_its_rows(
-    cluster: ShardedCluster, pass_rows_max: int
+    cluster: ShardedCluster, pass_rows_max: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     await cluster.grow_and_fill(4)
     partition = cluster[4].roster.members[cluster.host_id(4)].find_partitions(PartitionState.COMPLETE)[0]
@@ -42,6 +42,7 @@ async def test_full_node_that_missed_writes_leaves_and_passes_on_its_rows(
         await cluster.write(KEYS + keys[10:])
         await asyncio.sleep(20)
         await cluster[4].decommission(timeout_seconds=100)
+    assert not any(record.exc_info for record in caplog.records), "a retry has hidden an error"
     await cluster.kill(4)
     await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners()
