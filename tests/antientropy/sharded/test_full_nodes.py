@@ -9,7 +9,7 @@ from unittest.mock import Mock, patch
 import pytest
 from sharded_nodes import KEYS, ShardedCluster, in_cluster
 
-from antientropy import ClusterError, StoreFullError, limits
+from antientropy import ClusterError, StoreFullError
 from antientropy.sharded.core.placement import partition_of
 from antientropy.sharded.core.roster import PartitionState
 
@@ -28,17 +28,16 @@ async def start_decommission(cluster: ShardedCluster, number: int) -> None:
         await cluster[number].decommission(timeout_seconds=1)
 
 
-@pytest.mark.parametrize("pass_rows_max", [limits.PASS_ROWS_MAX, 20])
 @in_cluster
 async def test_full_node_that_missed_writes_leaves_and_passes_on_its_rows(
-    cluster: ShardedCluster, pass_rows_max: int, caplog: pytest.LogCaptureFixture
+    cluster: ShardedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     await cluster.grow_and_fill(4)
     partition = cluster[4].roster.members[cluster.host_id(4)].find_partitions(PartitionState.COMPLETE)[0]
-    keys = [key for number in range(100_000) if partition_of(key := b"row%d" % number) == partition]
+    keys = [key for number in range(10_000) if partition_of(key := b"row%d" % number) == partition]
     for key in keys[:10]:
         cluster.truth[key] = cluster.stores[4].put(key, b"only here", version_min=cluster.truth[KEYS[0]].version)
-    with fill_disk(cluster, 4), patch.object(limits, "PASS_ROWS_MAX", pass_rows_max):
+    with fill_disk(cluster, 4):
         await cluster.write(KEYS + keys[10:])
         await asyncio.sleep(20)
         await cluster[4].decommission(timeout_seconds=100)

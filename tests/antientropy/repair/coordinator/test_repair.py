@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from effort import scale_for_soak
@@ -47,6 +47,7 @@ from antientropy import (
     RepairUpdate,
     ReplicatedRange,
     Row,
+    SelectedRange,
     StoreFullError,
     TokenRange,
     limits,
@@ -706,6 +707,24 @@ async def test_wait_for_peer_index_rebuild_times_out(
         assert updates[-1].state is RepairState.FAILED
         assert "rebuilding" in updates[-1].skipped[cluster[1].endpoint]
         assert cluster.count_resources() == 0
+
+
+@pytest.mark.parametrize("sender", [0, 1])
+@pytest.mark.usefixtures("small_row_lists")
+@patch.object(limits, "PASS_ROWS_MAX", 200)
+async def test_send_only_replica_may_lack_more_rows_than_fit_into_a_pass(sender: int) -> None:
+    stores = make_stores(3, 0)
+    for number, store in enumerate(stores):
+        store.apply(make_rows(600, start=number * 600))
+    async with memory_cluster(*stores) as cluster:
+        replicas, service, on_synced = tuple(cluster.ring.endpoints), cluster[0].service, AsyncMock()
+        selection = SelectedRange(
+            TokenRange.full(), replicas, is_complete=True, peers=replicas[1:], send_only=(replicas[sender],)
+        )
+        updates = [update async for update in service.synchronize(service.keyspaces[0], [selection], on_synced)]
+    assert updates[-1].state is RepairState.COMPLETED, join_messages(updates)
+    on_synced.assert_awaited_once_with([selection])
+    assert [store.row_count for store in stores] == [600 if number == sender else 1_800 for number in range(3)]
 
 
 @patch.object(limits, "PASS_ROWS_MAX", 200)
