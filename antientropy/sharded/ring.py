@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 import numpy as np
@@ -18,7 +19,7 @@ import xxhash
 from google.protobuf.message import DecodeError
 
 from antientropy.core.tombstones import Buckets
-from antientropy.errors import ClusterError, PeerMessageError, StoreCorruptError
+from antientropy.errors import ClusterError, PeerMessageError, StoreCorruptError, StoreFullError
 from antientropy.repair.membership import ReplicatedRange
 from antientropy.replica.indexed import in_thread
 from antientropy.sharded import codec
@@ -82,10 +83,16 @@ class Ring:
         store: The store that holds the rows and the roster.
         executor: The executor for writes to the store's metadata.
         configured_factor: The replication factor that the cluster must have, or None to accept any.
+        data_dir: The gossiper's data directory.
     """
 
     def __init__(
-        self, gossiper: AsyncGossiper, store: RowStore, executor: Executor, configured_factor: int | None
+        self,
+        gossiper: AsyncGossiper,
+        store: RowStore,
+        executor: Executor,
+        configured_factor: int | None,
+        data_dir: Path,
     ) -> None:
         self._configured_factor = configured_factor
         self._gossiper = gossiper
@@ -109,7 +116,9 @@ class Ring:
         """True from the start, and after finding that rows are missing, until the owned partitions are complete."""
         self.rejection = ""
         """The reason why this node cannot join the cluster that it has found, or an empty string."""
-        self._marker = CommitMarker(gossiper.config.data_dir, store)
+        self.save_error = ""
+        """The error of the last change to the roster if the store had no room for it, or an empty string."""
+        self._marker = CommitMarker(data_dir, store)
 
     async def load(self) -> tuple[Roster, bool]:
         """Return the stored roster, and whether this node has run before. The gossiper must have started.
@@ -168,8 +177,8 @@ class Ring:
         if self.roster.is_used:
             return (
                 "this node has met an older cluster of the same name, and both have been written to, so neither has "
-                "all rows; stop the nodes of one cluster, export its rows if they are needed, and add them to the "
-                "other with empty stores"
+                "all rows; to keep those of this node's cluster, restart it out of reach of the other and scan it; "
+                "then add its nodes to the other with empty stores and empty data directories"
             )
         return (
             f"the cluster has replication factor {factor}, but this node is configured with {own_factor}; remove its "
@@ -182,14 +191,14 @@ class Ring:
             if self._store.row_count:
                 raise ClusterError(
                     "the store has rows, but has never been part of a sharded cluster; start with an empty store, and "
-                    "write the rows to their replicas"
+                    "write the rows through the node"
                 )
             self._store.write_metadata(HOST_ID_KEY, host_id.encode())
             return Roster()
         if owner != host_id.encode():
             raise ClusterError(
                 f"the store belongs to host ID {(owner or b'').decode(errors='replace')}, but this node is {host_id}; "
-                "give the gossiper the data_dir that it had before, or set its host_id"
+                "start it with the complete data directory that it had before, or with an empty store"
             )
         try:
             return codec.decode_roster(pb.Roster.FromString(data))
@@ -211,6 +220,13 @@ class Ring:
     def is_removed(self) -> bool:
         """True if this member has been removed from the cluster."""
         return bool(self.host_id) and self.roster.is_removed(self.member)
+
+    def describe_full_store(self, error: StoreFullError) -> str:
+        """Return ``error`` with the name of this node, and with the way out that needs no space."""
+        return (
+            f"{self._gossiper.endpoint} is full; make room on it, or stop it and run nodetool removenode "
+            f"{self._gossiper.host_id} on another node ({error})"
+        )
 
     def is_member_alive(self, host_id: str) -> bool:
         """Return True if gossip has seen the member ``host_id`` itself alive at its endpoint."""
@@ -346,9 +362,14 @@ class Ring:
 
         try:
             await in_thread(self._executor, save)
-        except BaseException:
+        except BaseException as error:
             self._closed_partitions = None  # The next update makes the store match the roster in memory again.
+            if isinstance(error, StoreFullError):
+                self.save_error = self.describe_full_store(error)
+                raise StoreFullError(self.save_error) from error
             raise
+        if roster != self.roster:
+            self.save_error = ""
         was_complete = set(self.member.find_partitions(PartitionState.COMPLETE) if self.host_id else ())
         has_lost_rows = not was_complete.isdisjoint(member.find_partitions(PartitionState.FILLING))
         has_lost_rows |= roster.created_at != self.roster.created_at
