@@ -171,8 +171,8 @@ class Ring:
         factor, own_factor = cluster.replication_factor, self._configured_factor
         if self.roster.is_used and self.roster.created_at == cluster.created_at:
             return (
-                "the cluster was recreated without this node, whose rows could undo later writes; export them if they "
-                "are needed, and start the node with an empty store and an empty data directory"
+                "the cluster was recreated without this node, whose rows could undo later writes; move its store "
+                "and its data directory aside, and start it with empty ones"
             )
         if self.roster.is_used:
             return (

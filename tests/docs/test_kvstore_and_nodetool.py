@@ -66,7 +66,11 @@ def run_cluster(
 
 @pytest.mark.timeout(400)
 def test_store_is_used_grown_and_operated(
-    open_page: OpenPage, tmp_path: Path, capsys: pytest.CaptureFixture[str], eventually: Callable[..., None]
+    open_page: OpenPage,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    eventually: Callable[..., None],
+    node_factory: Any,
 ) -> None:
     store, log = open_page("kvstore.md"), tmp_path / "cluster.log"
     command, documented = store.take("kvstore cluster")
@@ -78,7 +82,7 @@ def test_store_is_used_grown_and_operated(
         exec(store.substitute(find_example("kvstore.md", "KeyValueClient(")), {})
         assert capsys.readouterr().out == find_code_blocks("kvstore.md", "text")[0]
 
-        for number, command in enumerate(find_commands("kvstore.md"), start=3):
+        for number, command in enumerate(find_commands("kvstore.md")[:2], start=3):
             for first in FIRST_PORTS:
                 store.substitutions[str(first + number)] = str(stack.enter_context(reserve_port()).getsockname()[1])
             arguments = f"{store.substitute(command)} --interval-seconds 0.2"
@@ -91,6 +95,9 @@ def test_store_is_used_grown_and_operated(
         store.run("setreplicationfactor", exact=True)
         store.run("decommission", exact=True)
         assert node.wait(WAIT_SECONDS) == 0
+        store.run("kvstore backup", exact=True)
+    store.substitutions["127.0.0.1:9050"] = node_factory().clients
+    store.run("kvstore restore", exact=True)
     assert store.remaining == []
 
 
