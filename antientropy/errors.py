@@ -53,6 +53,10 @@ class ClusterError(AntiEntropyError):
     """A node cannot start, or an operation on its cluster is unsafe or did not finish."""
 
 
+class RemovedError(ClusterError):
+    """A node cannot start because it was decommissioned, removed or replaced. Retrying does not help."""
+
+
 class Reason(StrEnum):
     """The cause of a :class:`RequestError`."""
 

@@ -5,7 +5,10 @@ x-node: &node
   build: {context: .., dockerfile: deploy/Dockerfile}
   secrets: [cluster]
   environment: {GOSSIPER_SECRET_FILE: /run/secrets/cluster}  # Commands that you run with `exec` use it too.
-  restart: on-failure
+  restart: unless-stopped  # A node exits with status 0 when Docker restarts, so on-failure would leave it down.
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
   stop_grace_period: 30s  # Time for the node to finish its requests and announce its shutdown.
   healthcheck: {test: [CMD, nodetool, info], interval: 10s, start_period: 60s}
 

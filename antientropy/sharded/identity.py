@@ -23,7 +23,7 @@ from typing import Final, NoReturn
 
 import grpc
 
-from antientropy.errors import ClusterError, PeerMessageError
+from antientropy.errors import ClusterError, PeerMessageError, RemovedError
 from antientropy.gossip import GONE_STATUSES
 from antientropy.repair.rpc.transport import CallError
 from antientropy.repair.service import RepairService
@@ -141,13 +141,15 @@ class Identity:
             # A later start may reach no peer that knows of the removal.
             if host_id in stored.members and known.is_removed(stored.members[host_id]):
                 await self._ring.save_own_removal(stored, stored.members[host_id])
-            if error := self._find_conflicting_reply(reports) or self._find_removal(stored, known):
-                await self._reject(error, known)
+            if error := self._find_conflicting_reply(reports):
+                await self._reject(ClusterError(error), known)
+            if error := self._find_removal(stored, known):
+                await self._reject(RemovedError(error), known)
             obstacle = self._find_suspected_conflict(known, reports) or self._find_replacement_obstacle(known, reports)
             if not obstacle:
                 break
             if now() >= deadline:
-                await self._reject(obstacle, known)
+                await self._reject(ClusterError(obstacle), known)
             await asyncio.sleep(config.interval_seconds)
         await self._ring.open(stored, self._choose_entry(stored, known))
 
@@ -164,12 +166,12 @@ class Identity:
                 endpoints.add(view.endpoint)
         return endpoints
 
-    async def _reject(self, reason: str, known: Roster) -> NoReturn:
+    async def _reject(self, error: ClusterError, known: Roster) -> NoReturn:
         # Gossip would list this node as down for a day. At a member's address, that member would seem to have left.
         if self._gossiper.endpoint not in known.host_ids:
             with suppress(GossipError):
                 await self._gossiper.leave(timeout_seconds=_TIMEOUT_SECONDS)
-        raise ClusterError(reason)
+        raise error
 
     def _find_conflicting_reply(self, reports: Iterable[_Report]) -> str:
         """Return an error if a node has replied that has this node's host ID or address."""

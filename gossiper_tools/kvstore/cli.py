@@ -105,6 +105,7 @@ Exit status:
   0    success
   1    the command failed, or the key does not exist
   2    invalid usage or settings
+  3    serve: the node is no longer a member
   5    the node is unreachable
   130  interrupted
   141  the output pipe was closed""",
@@ -167,7 +168,8 @@ def serve(
     """Run one node in the foreground.
 
     SIGTERM or Ctrl-C shuts the node down cleanly, and a second signal aborts it. Logs are written to standard error.
-    The exit status is 0 after a shutdown or a decommission, and 1 if the node has failed or was removed.
+    SIGHUP is ignored unless that is a terminal. The exit status is 0 after a shutdown or a decommission, 1 if the node
+    has failed, and 3 if it was removed or is started again after a decommission.
     """  # noqa: DOC501 - This docstring is the --help text.
     overrides = {key: value for key, value in options.items() if value not in (None, ())}
     for key, value in overrides.items():

@@ -32,6 +32,12 @@ class StartError(KvStoreError):
     """The node cannot start, for example because a port is in use or the data directory is unusable."""
 
 
+class NotMemberError(StartError):
+    """The node is no longer a member of its cluster, so a service manager should not restart it."""
+
+    exit_status = 3
+
+
 class InputError(KvStoreError):
     """A file cannot be read, or it contains a line that is not a valid row."""
 

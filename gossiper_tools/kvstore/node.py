@@ -16,12 +16,12 @@ from dataclasses import dataclass
 from typing import Self
 
 from antientropy import AntiEntropyError, ClusterError, LmdbRowStore, ShardedNode, StoreError
-from antientropy.errors import StoreInUseError
+from antientropy.errors import RemovedError, StoreInUseError
 from gossiper import AsyncGossiper, GossipError
 from gossiper.core.model.endpoints import canonical_endpoint
 from gossiper_tools.kvstore import metrics
 from gossiper_tools.kvstore.config import KEYSPACE, KvStoreConfig
-from gossiper_tools.kvstore.errors import StartError
+from gossiper_tools.kvstore.errors import NotMemberError, StartError
 from gossiper_tools.kvstore.limits import CLIENT_RPCS_MAX
 from gossiper_tools.kvstore.service import KeyValueService
 from peerkit.logs import get_logger
@@ -109,6 +109,7 @@ class KvStoreNode:
         Raises:
             StartError: A port is in use, the cluster rejected this node, or the data directory is full, read-only,
                 damaged or used by another process.
+            NotMemberError: The node was decommissioned, removed or replaced. This is a ``StartError``.
         """
         try:
             await self._start(on_locked)
@@ -116,6 +117,8 @@ class KvStoreNode:
             await self.stop()
             if isinstance(error, StoreError):
                 raise StartError(f"cannot use the data directory {self.config.data_dir}: {error}") from None
+            if isinstance(error, RemovedError):
+                raise NotMemberError(str(error)) from None
             if isinstance(error, GossipError | ClusterError):
                 raise StartError(str(error)) from None
             raise

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from gossiper_tools.kvstore.config import KvStoreConfig
-from gossiper_tools.kvstore.errors import KvStoreError, StartError
+from gossiper_tools.kvstore.errors import KvStoreError, NotMemberError, StartError
 from gossiper_tools.kvstore.node import KvStoreNode
 from peerkit.files import replace_file
 from peerkit.logs import get_logger
@@ -25,6 +25,7 @@ from peerkit.logs import get_logger
 _log = get_logger(__name__)
 
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_STDERR_DESCRIPTOR: Final = 2
 #: The highest open-file limit that macOS accepts, although it reports the hard limit as unlimited.
 _MACOS_OPEN_FILES_MAX: Final = 10_240
 #: Shells report a process that was killed by a signal with this exit status plus the signal number.
@@ -52,6 +53,9 @@ async def _serve(config: KvStoreConfig, ready_file: Path | None, stop_on_stdin_e
     loop = asyncio.get_running_loop()
     for signal_number in _STOP_SIGNALS:
         loop.add_signal_handler(signal_number, _on_signal, signal_number, stop_requested)
+    if not os.isatty(_STDERR_DESCRIPTOR):
+        # No terminal was closed, so the sender expects a reload. A service manager would leave a stopped node down.
+        loop.add_signal_handler(signal.SIGHUP, _log.warning, "ignored SIGHUP; restart the node to change its settings")
     node = KvStoreNode(config)
 
     def handle_command(command: str) -> None:
@@ -95,12 +99,16 @@ async def _wait_for_stop(node: KvStoreNode, stop_task: asyncio.Task[bool]) -> No
     """Wait until a stop is requested or the node has left the cluster.
 
     Raises:
+        NotMemberError: The node was removed.
         KvStoreError: The node has failed.
     """
     node_task = asyncio.create_task(node.sharded.wait_stopped(), name="kvstore-node-stopped")
     try:
         await asyncio.wait({stop_task, node_task}, return_when=asyncio.FIRST_COMPLETED)
         if node_task.done() and (failure := node_task.result()) is not None:
+            roster = node.sharded.roster
+            if roster.is_removed(roster.members[node.gossiper.host_id]):
+                raise NotMemberError(failure)
             raise KvStoreError(failure)
     finally:
         node_task.cancel()

@@ -90,6 +90,23 @@ def test_nodes_in_docker_use_a_mounted_secret(monkeypatch: pytest.MonkeyPatch, s
         assert_uses_secret(parse_serve_command(shlex.split(service["command"]), monkeypatch), secret_file)
 
 
+def test_nodes_in_docker_are_read_only_and_return_after_docker_restarts() -> None:
+    for service in SERVICES.values():
+        assert service["restart"] == "unless-stopped", "a node exits with status 0 when Docker stops"
+        assert service["read_only"]
+
+
+def test_nodes_in_kubernetes_are_restricted_and_read_only() -> None:
+    assert POD["securityContext"]["runAsNonRoot"]
+    assert POD["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+    assert all(volume.keys() == {"name", "secret"} for volume in POD["volumes"])
+    assert CONTAINER["securityContext"] == {
+        "allowPrivilegeEscalation": False,
+        "readOnlyRootFilesystem": True,
+        "capabilities": {"drop": ["ALL"]},
+    }
+
+
 def test_image_installs_extras_that_exist() -> None:
     (extras,) = re.findall(r"/source\[(.*)\]", (DEPLOY / "Dockerfile").read_text())
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

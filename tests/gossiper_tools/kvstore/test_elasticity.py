@@ -182,5 +182,5 @@ def test_cluster_grows_shrinks_and_loses_nodes_under_load(
             assert COLD_ROWS.items() <= local_rows.items()
 
     four.start(wait=False)
-    assert four.wait() == 1, "a removed node must not serve its old rows"
+    assert four.wait() == 3, "a removed node must not serve its old rows"
     assert not any("Traceback" in node.log for node in (one, two, three, four, five))
