@@ -65,7 +65,7 @@ Limitations
 
 The protocol does not protect against:
 
-* an operator who recreates a lost partition of which only stale copies are left (:mod:`antientropy.sharded.salvage`);
+* an operator who recreates a lost partition without a confirmed current copy (:mod:`antientropy.sharded.salvage`);
 * a store that loses acknowledged writes, or that is used with two different replica sets;
 * the loss of every replica that remembers a purge. A new replica that meets only a stale one becomes stale with it;
 * the loss of a late write or delete that only a restored backup has accepted, because its fence was old;

@@ -15,7 +15,7 @@ import grpc.aio
 
 from antientropy.core.hashing import token_of
 from antientropy.core.modes import RepairMode
-from antientropy.errors import ClusterError, StoreError
+from antientropy.errors import ClusterError, RepairRequestError, StoreError
 from antientropy.repair.admin import Context, RepairAdmin
 from antientropy.repair.auto_repair import RepairScheduler
 from antientropy.repair.models import RepairInfo, RepairOptions
@@ -253,8 +253,12 @@ class ShardedRepairAdmin(RepairAdmin):
     def _run_repair(
         self, keyspace: str, options: RepairOptions, *, held_only: bool
     ) -> AsyncGenerator[pb.RepairUpdate, None]:
-        is_local = held_only or options.primary_only or options.mode is RepairMode.PULL
-        if not is_local and keyspace == self._node.keyspace:
+        is_local = options.primary_only or options.mode is RepairMode.PULL
+        if is_local and self._node.roster.find_lost_partitions():  # They would be reported as in sync.
+            raise RepairRequestError(
+                "some partitions are lost; run nodetool recreate, or repair without -pr and --pull"
+            )
+        if not (is_local or held_only) and keyspace == self._node.keyspace:
             assignment = assign_ranges(self._service, self._node.roster, keyspace, options)
             if assignment.uncovered or assignment.parts.keys() - {self._service.membership.local_endpoint}:
                 return self._follow_repair(ClusterRepair(self._service, keyspace, options, assignment))

@@ -36,6 +36,7 @@ _LIVENESS_POLL_SECONDS: Final = 0.5
 _NAMED_FAULTS_MAX: Final = 5
 #: The highest progress of a repair that has not completed.
 _PROGRESS_MAX: Final = 0.99
+_LOST_REASON: Final = "tokens not covered, because their partitions are lost; see 'nodetool help recreate'"
 _COUNTERS: Final = tuple(entry.name for entry in fields(RepairStatistics) if isinstance(entry.default, int))
 _STATES: Final = {pb.RepairState.Value(f"REPAIR_STATE_{state.name}"): state for state in RepairState}
 
@@ -67,6 +68,7 @@ def assign_ranges(service: RepairService, roster: Roster, keyspace: str, options
         replicas = sorted(roster.endpoints[host_id] for host_id in roster.find_members(partition, LISTED_STATES))
         ring.append(ReplicatedRange(token_range, tuple(replicas), primary=""))
 
+    lost = set(roster.find_lost_partitions())
     candidates: dict[SelectedRange, set[str]] = {}
     for selection in select_ranges(keyspace, options, membership, ring):
         participants = {local_endpoint, *selection.peers}.intersection(selection.replicas)
@@ -76,7 +78,11 @@ def assign_ranges(service: RepairService, roster: Roster, keyspace: str, options
         live = set(filter(membership.is_alive, participants))
         for token_range in clip_ranges(PARTITION_RANGES, selection.token_range):
             assignment.selected.append(token_range)
-            holders = roster.find_members(token_range.first >> (TOKEN_BITS - BUCKET_BITS), HOLDING_STATES)
+            partition = token_range.first >> (TOKEN_BITS - BUCKET_BITS)
+            if partition in lost:  # Its copies may be equal only because all of them lack the rows.
+                assignment.uncovered.setdefault(_LOST_REASON, []).append(token_range)
+                continue
+            holders = roster.find_members(partition, HOLDING_STATES)
             coordinators = live.intersection(roster.endpoints[host_id] for host_id in holders)
             # Even with `force`, a replica that was compared with no other must not be reported as in sync.
             if coordinators and len(live) >= required_count:

@@ -220,11 +220,11 @@ class Commands:
             return 0
         await self._ring.update(self._renew_identity)
         await self._exchange_with_all("cannot recreate partitions")
-        await self._exchange.salvage(lost)
+        sources = await self._exchange.salvage(lost)
         # A node that has decided to leave would take the recreated partitions, and their first writes, with it.
         async with self._decommission_lock:
             self.check_running()
-            await self._handoff.recreate(lost)
+            await self._handoff.recreate(lost, sources)
         logger.warning("an operator recreated %d lost partitions from the rows that were left", len(lost))
         return len(lost)
 

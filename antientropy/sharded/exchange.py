@@ -219,8 +219,11 @@ class RosterExchange:
         )
         return await self._exchange_all(peers, template)
 
-    async def salvage(self, partitions: Sequence[int]) -> None:
+    async def salvage(self, partitions: Sequence[int]) -> dict[str, list[int]]:
         """End the staleness of all copies of the lost ``partitions``, so that a repair can merge them.
+
+        Returns:
+            The partitions of which each member must become the source, by host ID.
 
         Raises:
             ClusterError: A member did not reply, or has not finished.
@@ -233,9 +236,9 @@ class RosterExchange:
             raise ClusterError(f"cannot recreate partitions: no reply from {', '.join(silent)}; start or remove them")
         watermarks = {host_id: reply.watermarks for host_id, reply in replies.items() if reply.watermarks is not None}
         watermarks[ring.host_id] = await asyncio.to_thread(self._service.peer_service.watermarks[self._keyspace].read)
-        plan = plan_salvage(ring.roster, partitions, watermarks)
+        plan, sources = plan_salvage(ring.roster, partitions, watermarks)
         if not plan.purged.any():
-            return
+            return sources
         await self._salvage.apply(plan)
         request = pb.ExchangeRosterRequest(
             salvage_purged=encode_purge_watermarks(plan.purged, TokenRange.full()),
@@ -245,7 +248,7 @@ class RosterExchange:
             for host_id in await self._exchange_all(peers, request):
                 del peers[host_id]
             if not peers:
-                return
+                return sources
             await asyncio.sleep(self._gossiper.config.interval_seconds)
         raise ClusterError(
             f"cannot recreate partitions yet: the copies on {', '.join(sorted(peers.values()))} are not ready to be "

@@ -369,8 +369,10 @@ class Handoff:
         self._drop_error = ""
         self._undropped.difference_update(partitions)
 
-    async def recreate(self, partitions: Sequence[int]) -> None:
+    async def recreate(self, partitions: Sequence[int], sources: dict[str, list[int]]) -> None:
         """Make those ``partitions`` that are lost available again, with the rows that their holders still have.
+
+        ``sources`` has the partitions of which each member becomes the source, by host ID.
 
         Raises:
             StoreError: The store failed.
@@ -381,8 +383,12 @@ class Handoff:
             unheld = [partition for partition in partitions if not roster.find_members(partition, HOLDING_STATES)]
             return dict.fromkeys(unheld, PartitionState.COMPLETE)
 
-        await ring.accept_loss(partitions)
-        await self._exchange.exchange_with(self._find_members(partitions), recreated=partitions)
+        for host_id, held in sources.items():
+            if host_id == ring.host_id:
+                await ring.accept_loss(held)
+            else:
+                await self._exchange.exchange_with([host_id], recreated=held)
+        await self._exchange.exchange_with(self._find_members(partitions))
         async with self._empty_lock:
             await self._drop(partitions)
             await ring.set_states(find_transitions)

@@ -598,7 +598,8 @@ class ShardedNode:
 
         A former node that the roster does not list, such as one that joined after the restored backups were taken, is
         rejected from then on, because its rows could undo later writes. Copies of different ages are merged. Deleted
-        rows return if only stale copies are left. The rows are readable once :meth:`wait_ready` returns on all nodes.
+        rows can return unless a current copy has been through a repair with all replicas.
+        The rows are readable once :meth:`wait_ready` returns on all nodes.
 
         Args:
             partitions: The partitions whose loss is accepted, or None for all that are lost.

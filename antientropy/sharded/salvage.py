@@ -3,7 +3,7 @@
 Copies of different ages may be stale toward each other, and then no repair can complete their partition. Emptying a
 stale copy could destroy the only copy of a row, so it drops only the rows that another holder has settled.
 
-A holder whose watermarks are confirmed has every row below its purge watermark that has not been deleted. A stale copy
+A holder whose watermarks are confirmed has every row below its repaired watermark that was not deleted. A stale copy
 that drops those rows therefore loses nothing, and keeps no row that a purged tombstone shadows. If only an unconfirmed
 holder remembers a purge, such as one that had just started to fill, the stale rows may be all that is left. They are
 kept, including those that were deleted later.
@@ -35,22 +35,35 @@ logger = get_logger(__name__)
 
 
 class SalvagePlan(NamedTuple):
-    """The highest purge watermarks of all holders of each partition, and of the confirmed ones among them."""
+    """The highest purge watermark of each partition, and the version up to it that a confirmed holder has settled."""
 
     purged: Versions
     settled: Versions
 
 
-def plan_salvage(roster: Roster, partitions: Collection[int], watermarks: Mapping[str, Watermarks]) -> SalvagePlan:
-    """Return the plan for the lost ``partitions``, given the ``watermarks`` of the members by host ID."""
+def plan_salvage(
+    roster: Roster, partitions: Collection[int], watermarks: Mapping[str, Watermarks]
+) -> tuple[SalvagePlan, dict[str, list[int]]]:
+    """Plan the salvage of the lost ``partitions``, given the ``watermarks`` of the members by host ID.
+
+    Returns:
+        The plan, and the partitions of which each member must become the source. That member drops no rows. If an
+        emptied copy were the source, the only full one could be removed without a warning.
+    """
     plan = SalvagePlan(zero_versions(), zero_versions())
+    sources: dict[str, list[int]] = {}
     for partition in partitions:
-        for host_id in watermarks.keys() & roster.find_members(partition, HOLDING_STATES):
-            version = watermarks[host_id].purge_watermarks[partition]
-            plan.purged[partition] = max(plan.purged[partition], version)
-            if watermarks[host_id].is_confirmed[partition]:
-                plan.settled[partition] = max(plan.settled[partition], version)
-    return plan
+        holders = sorted(watermarks.keys() & roster.find_members(partition, HOLDING_STATES))
+        if not holders:
+            continue
+        confirmed_versions = {
+            host_id: watermarks[host_id].get_confirmed_version(PARTITION_RANGES[partition]) for host_id in holders
+        }
+        source = max(holders, key=confirmed_versions.__getitem__)
+        sources.setdefault(source, []).append(partition)
+        purged = max(int(watermarks[host_id].purge_watermarks[partition]) for host_id in holders)
+        plan.purged[partition], plan.settled[partition] = purged, min(purged, confirmed_versions[source])
+    return plan, sources
 
 
 class Salvage:

@@ -68,20 +68,25 @@ def _create_file(path: Path) -> Iterator[IO[bytes]]:
             raise KvStoreError("a terminal would damage the backup; redirect the output, and use `exec` without a TTY")
         yield sys.stdout.buffer
         return
-    if os.path.lexists(path):
-        raise KvStoreError(f"{path} already exists; choose another name, or delete it first")
+    _check_is_new(path)
     try:
         descriptor, draft = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".partial", dir=path.parent)
         try:
             with os.fdopen(descriptor, "wb") as file:
                 yield file
                 sync_file(descriptor)
+            _check_is_new(path)  # Another backup may have finished meanwhile.
             Path(draft).rename(path)
         finally:
             Path(draft).unlink(missing_ok=True)
         sync_directory(path.parent)
     except OSError as error:
         raise KvStoreError(f"cannot write {path}: {error.strerror}") from None
+
+
+def _check_is_new(path: Path) -> None:
+    if os.path.lexists(path):
+        raise KvStoreError(f"{path} already exists; choose another name, or delete it first")
 
 
 def restore_backup(client: KeyValueClient, path: Path, display: ProgressDisplay, *, resume: bool) -> int:

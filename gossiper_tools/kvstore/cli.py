@@ -391,7 +391,11 @@ def restore(*, file: Path, resume: bool, node: str, timeout_seconds: float, outp
     from gossiper_tools.kvstore.backup import restore_backup
     from gossiper_tools.progress import open_display
 
-    with connect(node, timeout_seconds) as client, open_display(is_output_data=True) as display:
+    with (
+        handle_stop_signals(signal.default_int_handler),
+        connect(node, timeout_seconds) as client,
+        open_display(is_output_data=True) as display,
+    ):
         rows = restore_backup(client, file, display, resume=resume)
     print_result(output, {"rows": rows}, f"Restored {rows:,} rows")
 

@@ -290,6 +290,7 @@ def recreate(options: Options, *, is_confirmed: bool) -> None:
 
     A partition of a sharded cluster is lost when all nodes that had a complete copy have been removed, have lost
     their stores or were rolled back. This command merges the copies that are left, and waits until they can be read.
+    Stale copies drop the rows that a newer copy supersedes.
     Writes and deletions that none of them has are given up. All members must be up.
     """  # noqa: DOC501 - This docstring is the --help text.
     with connect(options) as node:

@@ -121,3 +121,38 @@ async def test_recreate_keeps_the_rows_if_only_stale_copies_have_them(nodes: Mac
     await restart_as_backups(nodes, restores)
     await nodes[1].recreate_lost_partitions()
     await assert_rows(nodes, ROWS)
+
+
+@on_machines
+async def test_only_full_copy_is_protected_until_the_emptied_ones_have_refilled(nodes: Machines) -> None:
+    await restart_as_backups(nodes, await back_up_and_purge(nodes, 3, 1, 2))
+    host_id = nodes[3].gossiper.host_id
+    with patch.object(Handoff, "_find_pending", return_value=[]):
+        await nodes[1].recreate_lost_partitions()
+        await nodes.stop(3)
+    await asyncio.sleep(30)
+    with pytest.raises(ClusterError, match="force"):
+        await nodes[1].remove(host_id)
+    await nodes.start(3)
+    await assert_rows(nodes, KEPT)
+
+
+@on_machines
+async def test_recreate_merges_copies_from_before_a_delete_before_its_purge_and_after_it(nodes: Machines) -> None:
+    await nodes.found(3)
+    await nodes[1].write(ROWS)
+    await asyncio.sleep(1)
+    restores = [nodes.machine(3).back_up("rows")]
+    await nodes[1].write(dict.fromkeys(DELETED))
+    await asyncio.sleep(7)
+    await nodes.repair(1)
+    restores.append(nodes.machine(2).back_up("rows"))
+    await repair_twice(nodes)
+    await nodes.stop(1)
+    nodes.machine(1).erase("rows")
+    with patch.object(Handoff, "_find_pending", return_value=[]):
+        await nodes.start(1)
+        await asyncio.sleep(10)
+        await restart_as_backups(nodes, restores)
+    await nodes[1].recreate_lost_partitions()
+    await assert_rows(nodes, KEPT)
