@@ -292,7 +292,7 @@ def test_node_with_certificates_serves_probes_and_denies_a_client(
         lowest.run("gossiper", "tls", *arguments.split())
     tls, ready_file = lowest.directory / "tls", tmp_path / "ready.json"
     (tls / "127.0.0.1" / "deny.txt").write_text((tls / "other" / "tls.crt").read_text())
-    options = [f"--listen-{name}=127.0.0.1:0" for name in ("peers", "clients")]
+    options = ["--listen=127.0.0.1:0", "--listen-clients=127.0.0.1:0"]
     options += [f"--data-dir={tmp_path}", f"--ready-file={ready_file}", f"--tls={tls / '127.0.0.1'}"]
     command = [str(lowest.directory / "bin" / "kvstore"), "serve", "--replication-factor=1", *options]
     with subprocess.Popen(command, cwd=lowest.directory, env=get_clean_environment()) as process:

@@ -54,7 +54,8 @@ class InProcessNodes:
             "replication_factor": 1,
             "interval_seconds": 0.1,
             "gossip": {"rpc_timeout_seconds": 5.0},
-            **{f"listen_{listener}": self.get_address(name, listener) for listener in LISTENERS},
+            "listen": self.get_address(name),
+            "listen_clients": self.get_address(name, "clients"),
             **settings,
         }
         return KvStoreConfig(**options)

@@ -48,7 +48,7 @@ class LocalNode(Child):
         """Return the ``kvstore serve`` options for this node."""
         arguments = ["--data-dir", str((self.directory / "data").absolute())]
         defaults = {setting.name: setting.default for setting in fields(KvStoreConfig)}
-        addresses = {f"listen_{listener}": getattr(self, listener) for listener in LISTENERS}
+        addresses = {"listen": self.peers, "listen_clients": self.clients}
         for name, value in {**addresses, **self.settings}.items():
             if value != defaults.get(name):
                 text = ",".join(value) if isinstance(value, list | tuple) else str(value)
