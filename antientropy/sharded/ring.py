@@ -224,8 +224,8 @@ class Ring:
     def describe_full_store(self, error: StoreFullError) -> str:
         """Return ``error`` with the name of this node, and with the way out that needs no space."""
         return (
-            f"{self._gossiper.endpoint} is full; make room on it, or stop it and run nodetool removenode "
-            f"{self._gossiper.host_id} on another node ({error})"
+            f"{self._gossiper.endpoint} is full; if this persists, make room on it, or stop it and run nodetool "
+            f"removenode {self._gossiper.host_id} on another node ({error})"
         )
 
     def is_member_alive(self, host_id: str) -> bool:

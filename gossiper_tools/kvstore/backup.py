@@ -138,7 +138,7 @@ def _read_batches(file: IO[bytes], path: Path, display: ProgressDisplay, phase: 
     size_bytes, row_count = file.seek(0, os.SEEK_END), 0
     file.seek(0)
     if file.read(len(_GZIP_MAGIC)) != _GZIP_MAGIC:  # GzipFile would accept an empty file as one without rows.
-        raise InputError(f"{path} is not a file from `kvstore backup`")
+        raise InputError(f"{path} is not in gzip format; pass the file from `kvstore backup` unchanged")
     file.seek(0)
     try:
         with gzip.GzipFile(fileobj=file, mode="rb") as lines:

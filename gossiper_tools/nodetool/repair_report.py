@@ -393,8 +393,10 @@ def format_repair_summary(update: RepairUpdate, mode: str, *, verbose: bool) -> 
             lines += ["", "Validated data is inconsistent" if has_differences(update) else "Validated data is in sync"]
         if mode in {"preview", "validate"} and state == "partial":
             lines.append("This result excludes the replicas and tokens that were skipped")
+        elif mode in {"preview", "validate"} and update.notes:
+            lines.append("This result excludes what the notes above name")
         if update.HasField("selected_ratio") and update.selected_ratio < 1:
-            share = f"{update.selected_ratio * _PARTITIONS:g} of {_PARTITIONS} partitions"
+            share = f"{round(update.selected_ratio * _PARTITIONS, 3):g} of {_PARTITIONS} partitions"
             lines += ["", f"This result applies to only {share} ({format_percent(update.selected_ratio)})"]
     return "\n".join(lines)
 

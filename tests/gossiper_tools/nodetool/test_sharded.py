@@ -223,6 +223,7 @@ async def test_repair_names_the_partitions_that_dead_nodes_leave_uncovered(clust
     await cluster.stop(nodes[4])
     assert (await cluster.run(first, "repair", "--validate")).status == 4
     assert (await cluster.run(first, "repair", "--force")).status == 0
+    assert "excludes" in (await cluster.run(first, "repair", "--validate", "--force")).out
     assert not find_unequal(cluster.nodes, keys)
 
     await cluster.stop(nodes[3])
