@@ -14,7 +14,7 @@ from tests.simulation.faults import inject_faults
 from tests.simulation.network import Links
 from tests.simulation.store.clients import Clients
 from tests.simulation.store.faults import STORE_FAULTS
-from tests.simulation.store.machine import PROPAGATION_DELAY_SECONDS
+from tests.simulation.store.machine import PROPAGATION_DELAY_SECONDS, StoreMachine
 from tests.simulation.store.world import StoreWorld
 from tests.simulation.violation import Violation
 
@@ -116,6 +116,8 @@ async def _tend_cluster(world: StoreWorld) -> None:
             if machine.disk.is_lost and loop.time() >= grace_ends_at:
                 await run_to_completion(world.retire(machine))  # The end of the phase must not interrupt a stop.
             elif machine.disk.is_backup and machine.running and "stale" in machine.running.status().blocker:
+                if _has_only_copy(world, machine):
+                    continue
                 world.counts["stale backups"] += 1
                 with world.disturb():
                     await run_to_completion(machine.stop())
@@ -127,8 +129,23 @@ async def _tend_cluster(world: StoreWorld) -> None:
         await asyncio.sleep(_POLL_SECONDS)
         for machine in world.members:
             gone = machine.disk.roster.members.keys() - {other.host_id for other in world.members}
-            for host_id in sorted(gone & world.oracle.removable):
+            for host_id in sorted(gone & (world.oracle.removable | _find_unnoticed_departures(machine))):
                 await world.operate(machine, "removal", partial(ShardedNode.remove, host_id=host_id))
+
+
+def _has_only_copy(world: StoreWorld, machine: StoreMachine) -> bool:
+    """Return True if no other node has all rows of some partition, as while the last one that was emptied refills."""
+    others = [other.disk.member.sources for other in world.members if other is not machine and other.disk.member]
+    return machine.disk.member is not None and bool(machine.disk.member.sources.difference(*others))
+
+
+def _find_unnoticed_departures(machine: StoreMachine) -> set[str]:
+    """Return the members that have handed everything off, but whose announcement gossip has not delivered."""
+    if machine.running is None:
+        return set()
+    announced = {view.host_id for view in machine.running.gossiper.members() if view.status == "LEFT"}
+    members = machine.disk.roster.members.values()
+    return {member.host_id for member in members if member.is_leaving and not any(member.partitions)} - announced
 
 
 def _find_unrest(world: StoreWorld) -> str:
