@@ -129,7 +129,9 @@ async def _tend_cluster(world: StoreWorld) -> None:
         await asyncio.sleep(_POLL_SECONDS)
         for machine in world.members:
             gone = machine.disk.roster.members.keys() - {other.host_id for other in world.members}
-            for host_id in sorted(gone & (world.oracle.removable | _find_unnoticed_departures(machine))):
+            for host_id in sorted(gone & _find_unnoticed_departures(machine)):  # One of two members is no majority.
+                await world.operate(machine, "removal", partial(ShardedNode.remove, host_id=host_id, force=True))
+            for host_id in sorted(gone & world.oracle.removable):
                 await world.operate(machine, "removal", partial(ShardedNode.remove, host_id=host_id))
 
 
