@@ -302,10 +302,11 @@ def test_run_async_refuses_to_wait_for_itself(pair: tuple[Gossiper, Gossiper]) -
 PEER = """
 import os, sys, time
 from gossiper import GossipConfig, Gossiper
-with Gossiper(GossipConfig.local(seeds=(sys.argv[1],))) as member:
-    member.handler("who")(lambda: "peer")
-    member.handler("die")(lambda: os._exit(1))
-    member.handler("hang")(lambda: time.sleep(600))
+member = Gossiper(GossipConfig.local(seeds=(sys.argv[1],)))
+member.handler("who")(lambda: "peer")
+member.handler("die")(lambda: os._exit(1))
+member.handler("hang")(lambda: time.sleep(600))
+with member:
     print(member.endpoint, flush=True)
     sys.stdin.read()
 """

@@ -136,7 +136,7 @@ async def test_dead_replica_makes_the_repair_partial_unless_forced() -> None:
     assert cluster[2].endpoint in partial.err
     assert (forced_result.status, preview.status) == (0, 0)
     assert f"down: {cluster[2].endpoint}" in preview.out
-    assert preview.out.endswith("\nPreviewed data was in sync\n")
+    assert "\nPreviewed data was in sync\nThis result excludes" in preview.out
     assert (unknown_host.status, unknown_datacenter.status) == (2, 2)
     assert unknown_host.err.startswith("nodetool: rejected")
     assert "nowhere" in unknown_datacenter.err
