@@ -6,7 +6,7 @@ from typing import Final
 
 # -- messages ----------------------------------------------------------------------------------------------------------
 
-#: The maximum message size, which is gRPC's default. Most of it is left for digests, which are never truncated.
+#: The maximum message size, which is gRPC's default.
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 #: The maximum size of the states that a node puts into one message. It takes half of the default deadline at 1 Mbit/s.
 #: Further states are deferred to later exchanges.

@@ -8,6 +8,7 @@ These rules apply to every message:
  * No message uses map<>, because its encoding is not deterministic.
  * `generation` is the Unix time in seconds at which an incarnation of an endpoint started. `heartbeat` is the number
    of gossip intervals ("ticks") since then. The version of a value is `tick * 16 + counter`.
+ * A field that ends in `_offset` is the difference from a nearby number in the same message, which is shorter.
  * `verdict` counts how often the members have admitted or convicted a generation. It is 0 until a member has reached
    the endpoint, odd while the endpoint is admitted, and even after a conviction. The higher count wins.
  * `receiver` is the host id of the intended receiver. Any other node at that address rejects the message. If it is
@@ -93,14 +94,16 @@ class GossipDigest(_message.Message):
 
     ENDPOINT_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
-    HEARTBEAT_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_OFFSET_FIELD_NUMBER: _builtins.int
     STATES_VERSION_FIELD_NUMBER: _builtins.int
     VERDICT_FIELD_NUMBER: _builtins.int
     VALUES_CHECKSUM_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
     generation: _builtins.int
-    heartbeat: _builtins.int
-    """The latest known heartbeat. It is 0 if the verdict is odd or the endpoint has published a final status."""
+    heartbeat_offset: _builtins.int
+    """The latest known heartbeat, minus the tick of `states_version`. If the verdict is odd or the endpoint has published
+    a final status, it is unset, and the heartbeat counts as 0.
+    """
     states_version: _builtins.int
     """The node has all application states up to and including this version."""
     verdict: _builtins.int
@@ -113,16 +116,18 @@ class GossipDigest(_message.Message):
         *,
         endpoint: _builtins.str = ...,
         generation: _builtins.int = ...,
-        heartbeat: _builtins.int = ...,
+        heartbeat_offset: _builtins.int | None = ...,
         states_version: _builtins.int = ...,
         verdict: _builtins.int = ...,
         values_checksum: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_heartbeat_offset", b"_heartbeat_offset", "heartbeat_offset", b"heartbeat_offset"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "generation", b"generation", "heartbeat", b"heartbeat", "states_version", b"states_version", "values_checksum", b"values_checksum", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_heartbeat_offset", b"_heartbeat_offset", "endpoint", b"endpoint", "generation", b"generation", "heartbeat_offset", b"heartbeat_offset", "states_version", b"states_version", "values_checksum", b"values_checksum", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__heartbeat_offset: _TypeAlias = _typing.Literal["heartbeat_offset"]  # noqa: Y015
+    _WhichOneofArgType__heartbeat_offset: _TypeAlias = _typing.Literal["_heartbeat_offset", b"_heartbeat_offset"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__heartbeat_offset) -> _WhichOneofReturnType__heartbeat_offset | None: ...
 
 Global___GossipDigest: _TypeAlias = GossipDigest  # noqa: Y015
 
@@ -229,8 +234,6 @@ class GossipDigestAck(_message.Message):
     HEALTH_SCORE_FIELD_NUMBER: _builtins.int
     DROPPED_FIELD_NUMBER: _builtins.int
     as_of_ms: _builtins.int
-    deferred: _builtins.int
-    """The number of endpoint states that did not fit into this message. A later exchange delivers them."""
     health_score: _builtins.int
     """The responder's local health score, as in EchoReply. It tells a slow process from a slow link or a failure."""
     @_builtins.property
@@ -241,14 +244,22 @@ class GossipDigestAck(_message.Message):
 
     @_builtins.property
     def bucket_checksums(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """If the SYN lists no bucket and its checksum differs, those of the responder's buckets. Otherwise empty."""
+        """If the SYN lists no bucket and its checksum differs, the low 32 bits of those of the responder's buckets."""
 
     @_builtins.property
     def states(self) -> _containers.RepeatedCompositeFieldContainer[Global___EndpointState]:
         """The endpoints in the SYN's buckets that it omits, or of which anything is newer at the responder."""
 
     @_builtins.property
-    def heartbeats(self) -> Global___HeartbeatColumn: ...
+    def deferred(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The buckets, of 256 and in ascending order, with states that did not fit into this message. The next SYN need not
+        list the others again.
+        """
+
+    @_builtins.property
+    def heartbeats(self) -> Global___HeartbeatColumn:
+        """Set only if the SYN has heartbeats."""
+
     @_builtins.property
     def dropped(self) -> _containers.RepeatedCompositeFieldContainer[Global___GossipDigest]:
         """The generations in the SYN's digests that the responder has dropped for good, because their removal has expired."""
@@ -261,7 +272,7 @@ class GossipDigestAck(_message.Message):
         requests: _abc.Iterable[Global___GossipDigest] | None = ...,
         bucket_checksums: _abc.Iterable[_builtins.int] | None = ...,
         states: _abc.Iterable[Global___EndpointState] | None = ...,
-        deferred: _builtins.int = ...,
+        deferred: _abc.Iterable[_builtins.int] | None = ...,
         heartbeats: Global___HeartbeatColumn | None = ...,
         health_score: _builtins.int = ...,
         dropped: _abc.Iterable[Global___GossipDigest] | None = ...,
@@ -638,9 +649,9 @@ class EndpointState(_message.Message):
     ENDPOINT_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     INTERVAL_MS_FIELD_NUMBER: _builtins.int
-    HEARTBEAT_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_OFFSET_FIELD_NUMBER: _builtins.int
     FROM_VERSION_FIELD_NUMBER: _builtins.int
-    STATES_VERSION_FIELD_NUMBER: _builtins.int
+    STATES_VERSION_OFFSET_FIELD_NUMBER: _builtins.int
     GC_VERSION_FIELD_NUMBER: _builtins.int
     RESET_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
@@ -650,16 +661,17 @@ class EndpointState(_message.Message):
     generation: _builtins.int
     interval_ms: _builtins.int
     """The length of one tick. It is constant within a generation."""
-    heartbeat: _builtins.int
-    """Normally at least 1. It is 0 if the state was only loaded from disk after a restart. That is allowed only in replies
-    to a sender with generation 0, and is rejected wherever states are applied.
+    heartbeat_offset: _builtins.int
+    """The heartbeat, minus the tick of `from_version`. The heartbeat is 0 only if the state was loaded from disk after a
+    restart. That is allowed only in replies to a sender with generation 0, and is rejected wherever states are applied.
     """
     from_version: _builtins.int
     """`values` contains every value with a version in (from_version, states_version] that has not been overwritten.
     A receiver whose own states_version is at least from_version advances to states_version. Any other receiver applies
     the newer values but does not advance.
     """
-    states_version: _builtins.int
+    states_version_offset: _builtins.int
+    """The states_version, minus `from_version`."""
     gc_version: _builtins.int
     """The owner has purged its tombstones up to this version."""
     reset: _builtins.bool
@@ -676,9 +688,9 @@ class EndpointState(_message.Message):
         endpoint: _builtins.str = ...,
         generation: _builtins.int = ...,
         interval_ms: _builtins.int = ...,
-        heartbeat: _builtins.int = ...,
+        heartbeat_offset: _builtins.int = ...,
         from_version: _builtins.int = ...,
-        states_version: _builtins.int = ...,
+        states_version_offset: _builtins.int = ...,
         gc_version: _builtins.int = ...,
         reset: _builtins.bool = ...,
         values: _abc.Iterable[Global___Value] | None = ...,
@@ -687,7 +699,7 @@ class EndpointState(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["convicted_seconds", b"convicted_seconds", "endpoint", b"endpoint", "from_version", b"from_version", "gc_version", b"gc_version", "generation", b"generation", "heartbeat", b"heartbeat", "interval_ms", b"interval_ms", "reset", b"reset", "states_version", b"states_version", "values", b"values", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["convicted_seconds", b"convicted_seconds", "endpoint", b"endpoint", "from_version", b"from_version", "gc_version", b"gc_version", "generation", b"generation", "heartbeat_offset", b"heartbeat_offset", "interval_ms", b"interval_ms", "reset", b"reset", "states_version_offset", b"states_version_offset", "values", b"values", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -698,11 +710,12 @@ class Value(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     KEY_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
+    VERSION_OFFSET_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     DELETED_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    version: _builtins.int
+    version_offset: _builtins.int
+    """The version, minus the `from_version` of the state."""
     value: _builtins.str
     deleted: _builtins.bool
     """If true, this value is a tombstone. It has a version and is gossiped like any other value."""
@@ -710,13 +723,13 @@ class Value(_message.Message):
         self,
         *,
         key: _builtins.str = ...,
-        version: _builtins.int = ...,
+        version_offset: _builtins.int = ...,
         value: _builtins.str = ...,
         deleted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "key", b"key", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "key", b"key", "value", b"value", "version_offset", b"version_offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

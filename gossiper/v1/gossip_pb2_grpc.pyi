@@ -8,6 +8,7 @@ These rules apply to every message:
  * No message uses map<>, because its encoding is not deterministic.
  * `generation` is the Unix time in seconds at which an incarnation of an endpoint started. `heartbeat` is the number
    of gossip intervals ("ticks") since then. The version of a value is `tick * 16 + counter`.
+ * A field that ends in `_offset` is the difference from a nearby number in the same message, which is shorter.
  * `verdict` counts how often the members have admitted or convicted a generation. It is 0 until a member has reached
    the endpoint, odd while the endpoint is admitted, and even after a conviction. The higher count wins.
  * `receiver` is the host id of the intended receiver. Any other node at that address rejects the message. If it is

@@ -57,7 +57,7 @@ from gossiper.core.model.messages import (
     WatchRequest,
     is_within_state_limits,
 )
-from gossiper.core.model.versions import COUNTER_BITS
+from gossiper.core.model.versions import COUNTER_BITS, tick_of
 from gossiper.errors import PeerProtocolError
 from gossiper.v1 import gossip_pb2
 from gossiper.wire.checks import check_endpoint, check_number, check_size, is_valid_key, quote, reject
@@ -214,7 +214,7 @@ def _add_digests(
         wire.add(
             endpoint=endpoint,
             generation=generation,
-            heartbeat=heartbeat,
+            heartbeat_offset=heartbeat - tick_of(version) if heartbeat else None,
             states_version=version,
             verdict=verdict,
             values_checksum=values_checksum,
@@ -240,9 +240,9 @@ def _encode_state(state: EndpointState) -> gossip_pb2.EndpointState:
         endpoint=state.endpoint,
         generation=state.generation,
         interval_ms=state.interval_ms,
-        heartbeat=state.heartbeat,
         from_version=state.from_version,
-        states_version=state.states_version,
+        heartbeat_offset=state.heartbeat - tick_of(state.from_version),
+        states_version_offset=state.states_version - state.from_version,
         gc_version=state.gc_version,
         reset=state.reset,
         verdict=state.verdict,
@@ -253,15 +253,16 @@ def _encode_state(state: EndpointState) -> gossip_pb2.EndpointState:
         len(values) <= _CACHED_VALUES_MAX
         and sum(len(key) + len(value.value) for key, value in values) <= _CACHED_BYTES_MAX
     )
-    wire.MergeFromString(_serialize_cached_values(values) if is_small else _serialize_values(values))
+    serialize = _serialize_cached_values if is_small else _serialize_values
+    wire.MergeFromString(serialize(values, state.from_version))
     return wire
 
 
-def _serialize_values(values: _Values) -> bytes:
+def _serialize_values(values: _Values, from_version: int) -> bytes:
     """Return the encoding of an ``EndpointState`` that has only ``values``."""
     wire = gossip_pb2.EndpointState()
     for key, v in values:
-        wire.values.add(key=key, version=v.version, value=v.value, deleted=v.deleted)
+        wire.values.add(key=key, version_offset=v.version - from_version, value=v.value, deleted=v.deleted)
     return wire.SerializeToString()
 
 
@@ -308,7 +309,7 @@ def decode_ack(data: bytes) -> GossipDigestAck:
         tuple(wire.bucket_checksums),
         _decode_digests("requests", wire.requests),
         _decode_states(wire.states),
-        wire.deferred,
+        _decode_indexes("deferred", wire.deferred, limits.BUCKETS_MAX),
         _decode_column(wire),
         _check_range("health_score", wire.health_score, 0, limits.HEALTH_SCORE_MAX),
         _decode_digests("dropped", wire.dropped),
@@ -515,11 +516,15 @@ def _check_bucket_count(count: int) -> int:
 
 def _decode_buckets(wire: gossip_pb2.GossipDigestSyn) -> Buckets:
     total = _check_bucket_count(wire.bucket_count or 1)
-    _check_count("buckets", len(wire.buckets), total)
-    indexes = tuple(wire.buckets)
+    return Buckets(total, _decode_indexes("buckets", wire.buckets, total))
+
+
+def _decode_indexes(field_name: str, wire: Sequence[int], total: int) -> tuple[int, ...]:
+    _check_count(field_name, len(wire), total)
+    indexes = tuple(wire)
     if any(index >= following for index, following in pairwise((*indexes, total))):
-        reject("invalid_field", f"the buckets must be in ascending order and below {total}")
-    return Buckets(total, indexes)
+        reject("invalid_field", f"{field_name} must be in ascending order and below {total}")
+    return indexes
 
 
 def _decode_column(wire: gossip_pb2.GossipDigestSyn | gossip_pb2.GossipDigestAck) -> HeartbeatColumn | None:
@@ -539,12 +544,14 @@ def _decode_digests(field_name: str, wire: Sequence[gossip_pb2.GossipDigest]) ->
 
 
 def _decode_digest(endpoint: str, wire: gossip_pb2.GossipDigest) -> GossipDigest:
+    states_version = check_number("states_version", wire.states_version)
+    heartbeat = tick_of(states_version) + wire.heartbeat_offset if wire.HasField("heartbeat_offset") else 0
     return GossipDigest(
         endpoint,
         check_number("generation", wire.generation, "invalid_generation"),
-        check_number("states_version", wire.states_version),
+        states_version,
         check_number("verdict", wire.verdict),
-        check_number("heartbeat", wire.heartbeat, "invalid_heartbeat"),
+        check_number("heartbeat", heartbeat, "invalid_heartbeat"),
         wire.values_checksum,
     )
 
@@ -586,7 +593,9 @@ def _decode_states(wire: Sequence[gossip_pb2.EndpointState]) -> tuple[EndpointSt
 
 
 def _decode_state(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointState:
-    generation, heartbeat = wire.generation, wire.heartbeat
+    generation, from_version, gc_version = wire.generation, wire.from_version, wire.gc_version
+    heartbeat = tick_of(from_version) + wire.heartbeat_offset
+    states_version = from_version + wire.states_version_offset
     if not 1 <= generation < limits.INTEGER_MAX:
         reject("invalid_generation", f"generation of {endpoint} must be 1 to 2**62 - 1, got {generation}")
     if heartbeat >= limits.INTEGER_MAX:
@@ -599,20 +608,15 @@ def _decode_state(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointStat
         )
     # The first version that cannot have been published yet.
     version_end = min((heartbeat + 1) << COUNTER_BITS, limits.INTEGER_MAX)
-    states_version, gc_version, from_version = wire.states_version, wire.gc_version, wire.from_version
     for field_name, version in (("states_version", states_version), ("gc_version", gc_version)):
         if version >= version_end:
             reject("invalid_field", f"{field_name} {version} of {endpoint} is later than its heartbeat {heartbeat}")
-    if from_version > states_version:
-        reject(
-            "invalid_field", f"from_version {from_version} of {endpoint} exceeds its states_version {states_version}"
-        )
     if wire.reset and from_version != 0:
         reject("invalid_field", f"the full state of {endpoint} must have from_version 0, got {from_version}")
     verdict = check_number("verdict", wire.verdict)
     convicted_seconds = check_number("convicted_seconds", wire.convicted_seconds)
     # Clear the fields that change while the values stay the same, so that the rest can serve as the cache key.
-    wire.heartbeat = wire.verdict = wire.convicted_seconds = 0
+    wire.heartbeat_offset = wire.verdict = wire.convicted_seconds = 0
     if len(wire.values) <= _CACHED_VALUES_MAX and len(data := wire.SerializeToString()) <= _CACHED_BYTES_MAX:
         values, latest_version = _decode_cached_values(data)
     else:
@@ -648,7 +652,7 @@ def _decode_values(wire: gossip_pb2.EndpointState) -> tuple[_Values, int]:
     values: dict[str, VersionedValue] = {}
     latest_version = 0
     for item in wire.values[:]:  # A list is faster to iterate than a repeated field.
-        key, value, version, deleted = item.key, item.value, item.version, item.deleted
+        key, value, version, deleted = item.key, item.value, from_version + item.version_offset, item.deleted
         if len(key) > limits.KEY_BYTES_MAX:
             reject("too_large", f"key {quote(key)} of {endpoint} has more than {limits.KEY_BYTES_MAX} bytes")
         if not is_valid_key(key):

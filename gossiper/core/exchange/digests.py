@@ -23,13 +23,16 @@ same generation, anything lower                send the values newer than the di
 lower generation, or missing from its bucket   send the full state
 =============================================  =========================================================
 
-A message carries whole states, up to ``limits.STATES_BYTES_MAX``. If more differ, it carries a random selection and the
-rest is *deferred*: it still differs in the next exchange, so neither node has to remember it.
+A large difference takes several *pages*, each of which is a SYN, an ACK and an ACK2. A SYN *postpones* the buckets
+beyond ``DIGESTS_PER_SYN``, and an ACK *defers* those whose states exceed ``limits.STATES_BYTES_MAX``. The next SYN
+lists only the buckets that remain, so the bytes grow linearly with the difference. If an exchange breaks off, or states
+do not fit into an ACK2, their buckets still differ in the next exchange.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 from random import Random
 from typing import Final
 
@@ -55,6 +58,9 @@ from gossiper.limits import BUCKETS_MAX
 DIGEST_SIZE_IN_CHECKSUMS: Final = 4
 #: The number of intervals in which a live peer learns of a live member, unless it rejects that member.
 LEARNING_INTERVALS: Final = 30
+#: The approximate number of members that one SYN lists. If each node has a newer value of half of them, those fit into
+#: the ACK and the ACK2. A longer list would be repeated for each message of states.
+DIGESTS_PER_SYN: Final = 1_500
 
 _COUNT_EQUAL: Final = Count("gossiper_exchanges_total", "equal", label_name="kind")
 _COUNT_DIFFERENT: Final = Count("gossiper_exchanges_total", "different", label_name="kind")
@@ -86,17 +92,31 @@ class DigestExchange:
         self._state, self._table, self._detection, self._rng = state, state.table, detection, rng
 
     def build_syn(self, buckets: Buckets = NO_BUCKETS) -> GossipDigestSyn:
-        """Build a SYN with the checksum of the table, and the digests of the members in ``buckets``."""
+        """Build a SYN with the checksum of the table, and the digests of the members in one page of ``buckets``."""
         table, as_of_ms = self._table, self._table.now.wall_ms
+        listed, postponed = self._split_page(buckets)
         return GossipDigestSyn(
             self._state.sender,
             as_of_ms,
             table.checksum,
-            buckets,
-            tuple([member.build_digest() for member in table.list_gossiped(buckets)]),
-            self._detection.pack_heartbeats(buckets, as_of_ms),
+            listed,
+            # Sorted addresses compress better.
+            tuple(sorted([member.build_digest() for member in table.list_gossiped(listed)])),
+            # Only the last page has the heartbeats of the other buckets. Until then, their members may differ too.
+            None if postponed else self._detection.pack_heartbeats(listed, as_of_ms),
             local_version=table.local.states_version,
+            postponed=postponed,
         )
+
+    def _split_page(self, buckets: Buckets) -> tuple[Buckets, tuple[int, ...]]:
+        """Return the part of ``buckets`` that one SYN lists, and the indexes of the buckets that it postpones."""
+        member_count = len(self._table.list_gossiped(buckets))
+        if member_count <= DIGESTS_PER_SYN:
+            return buckets, ()
+        indexes = buckets.list_finest_indexes()
+        self._rng.shuffle(indexes)  # If exchanges keep breaking off, a fixed order would starve the last buckets.
+        count = max(1, len(indexes) * DIGESTS_PER_SYN // member_count)
+        return Buckets(BUCKETS_MAX, tuple(sorted(indexes[:count]))), tuple(indexes[count:])
 
     # -- the responder -----------------------------------------------------------------------------------------------
 
@@ -106,7 +126,7 @@ class DigestExchange:
         if syn.heartbeats is not None and syn.sender.generation != STARTUP_GENERATION:
             self._detection.unpack_heartbeats(syn.heartbeats, syn.buckets, syn.as_of_ms, syn.sender.endpoint)
         as_of_ms = table.now.wall_ms
-        heartbeats = self._detection.pack_heartbeats(syn.buckets, as_of_ms)
+        heartbeats = None if syn.heartbeats is None else self._detection.pack_heartbeats(syn.buckets, as_of_ms)
         ack = GossipDigestAck(state.sender, as_of_ms, heartbeats=heartbeats, health_score=health_score)
         if syn.sender.generation == STARTUP_GENERATION:
             return self._reply_to_newcomer(syn, ack), False
@@ -131,20 +151,19 @@ class DigestExchange:
                 state.record_peer_knowledge(peer, digest.generation, digest.states_version)
         if peer is not None:
             self._verify_unlisted(peer, differences.unlisted)
-        states = self._select_states(differences.to_send)
-        deferred_count = len(differences.to_send) - len(states)
+        states, unsent = self._select_states(differences.to_send)
         if state.quarantine.is_rejected(sender.endpoint, sender.generation, state.now.monotonic):
             states += self._build_rejection(sender.endpoint, sender.generation, states)
         ack = replace(
             ack,
             requests=tuple(differences.requests),
             states=states,
-            deferred=deferred_count,
+            deferred=_list_buckets(unsent),
             dropped=tuple(differences.dropped),
         )
         warnings = _report_future_generations(differences.future_count, len(syn.digests))
         notices = self._report_conflict(differences.conflicts)
-        return [SendReply(ack), *_count_deferred_states(deferred_count), *warnings, *notices], differences.has_updates
+        return [SendReply(ack), *_count_deferred_states(unsent), *warnings, *notices], differences.has_updates
 
     def _reply_to_newcomer(self, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
         """Reply to a node that is starting. It has no state to offer, and needs its address's last generation."""
@@ -155,17 +174,13 @@ class DigestExchange:
             for member, version in self._compare(syn).to_send
             if member.is_confirmed or member.is_gone or member.endpoint == endpoint
         ]
-        states = self._select_states(to_send)
-        deferred_count = len(to_send) - len(states)
+        states, unsent = self._select_states(to_send)
         generation = state.quarantine.last_rejected_generation(endpoint, state.now.monotonic) or 0
         if (saved_peer := state.saved_peers.get(endpoint)) is not None:
             generation = max(generation, saved_peer.generation)
         if generation:
             states += self._build_rejection(endpoint, generation, states)
-        return [
-            SendReply(replace(ack, states=states, deferred=deferred_count)),
-            *_count_deferred_states(deferred_count),
-        ]
+        return [SendReply(replace(ack, states=states, deferred=_list_buckets(unsent))), *_count_deferred_states(unsent)]
 
     def _verify_unlisted(self, peer: Member, unlisted: list[Member]) -> None:
         """Check a live member that ``peer`` still lacks, for example because of its clock or ``allowed_networks``.
@@ -230,14 +245,18 @@ class DigestExchange:
         elif not self._state.quarantine.is_rejected(digest.endpoint, digest.generation, self._table.now.monotonic):
             differences.requests.append(GossipDigest(digest.endpoint, digest.generation))
 
-    def _select_states(self, to_send: list[tuple[Member, int]]) -> tuple[EndpointState, ...]:
-        """Build the states for as many (member, from_version) pairs as fit into one message."""
+    def _select_states(self, to_send: list[tuple[Member, int]]) -> tuple[tuple[EndpointState, ...], list[Member]]:
+        """Return the states of as many (member, from_version) pairs as fit into one message, and the other members."""
         states = take_states(member.build_state(version) for member, version in to_send)
-        if len(states) == len(to_send):
-            return states
-        # In any fixed order, states that keep changing or that the peer keeps rejecting would starve those behind them.
-        shuffled = self._rng.sample(to_send, len(to_send))
-        return take_states(member.build_state(version) for member, version in shuffled)
+        if len(states) < len(to_send):
+            # Finish one bucket after the other, so that the next SYN can omit them. In any fixed order, states that
+            # keep changing or that the peer keeps rejecting would starve those behind them.
+            ranks = self._rng.sample(range(BUCKETS_MAX), BUCKETS_MAX)
+            to_send = self._rng.sample(to_send, len(to_send))
+            to_send.sort(key=lambda pair: ranks[pair[0].address_hash % BUCKETS_MAX])
+            states = take_states(member.build_state(version) for member, version in to_send)
+        unsent = [member for member, _ in to_send[len(states) :]]
+        return tuple(sorted(states, key=attrgetter("endpoint"))), unsent  # Sorted addresses compress better.
 
     # -- the initiator -----------------------------------------------------------------------------------------------
 
@@ -262,10 +281,12 @@ class DigestExchange:
         if not syn.buckets.indexes:
             return [_COUNT_EQUAL], False
         effects = [*self._send_requested_states(ack), _COUNT_DIFFERENT]
-        # One message per round would take minutes in a large cluster. Without an update, this could loop forever.
-        if ack.deferred and updated_count and was_fast:
-            effects.append(Send(endpoint, self.build_syn(syn.buckets)))
-        return effects, bool(ack.requests or ack.deferred)
+        remaining = list_remaining_buckets(syn, ack)
+        # One page per round would take minutes in a large cluster. Deferred states could congest a slow link, and would
+        # be requested forever if this node rejects them.
+        if remaining.indexes and (not ack.deferred or (updated_count and was_fast)):
+            effects.append(Send(endpoint, self.build_syn(remaining)))
+        return effects, bool(ack.requests or remaining.indexes)
 
     def _list_differing_buckets(self, called_peer: str, ack: GossipDigestAck) -> list[Effect]:
         table, total = self._table, len(ack.bucket_checksums)
@@ -295,9 +316,18 @@ class DigestExchange:
                 to_send.append((member, request.states_version if request.generation == member.generation else 0))
         if not to_send:
             return []
-        states = self._select_states(to_send)
+        states, unsent = self._select_states(to_send)
         ack2 = GossipDigestAck2(self._state.sender, states)
-        return [Send(ack.sender.endpoint, ack2), *_count_deferred_states(len(to_send) - len(states))]
+        return [Send(ack.sender.endpoint, ack2), *_count_deferred_states(unsent)]
+
+
+def list_remaining_buckets(syn: GossipDigestSyn, ack: GossipDigestAck) -> Buckets:
+    """Return the buckets whose states may still be missing after ``ack``. The exchange is complete without any."""
+    return Buckets(BUCKETS_MAX, tuple(sorted({*syn.postponed, *ack.deferred})))
+
+
+def _list_buckets(members: list[Member]) -> tuple[int, ...]:
+    return tuple(sorted({member.address_hash % BUCKETS_MAX for member in members}))
 
 
 def _compare_counters(member: Member, digest: GossipDigest, differences: _Differences) -> None:
@@ -335,8 +365,8 @@ def _choose_bucket_count(member_count: int) -> int:
     return count
 
 
-def _count_deferred_states(deferred_count: int) -> list[Effect]:
-    return [Count("gossiper_states_deferred_total", "", deferred_count)] if deferred_count else []
+def _count_deferred_states(unsent: list[Member]) -> list[Effect]:
+    return [Count("gossiper_states_deferred_total", "", len(unsent))] if unsent else []
 
 
 def _report_future_generations(rejected_count: int, entry_count: int) -> list[Effect]:

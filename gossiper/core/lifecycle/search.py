@@ -13,7 +13,7 @@ from collections import deque
 from dataclasses import replace
 from typing import Final
 
-from gossiper.core.exchange.digests import DigestExchange
+from gossiper.core.exchange.digests import DigestExchange, list_remaining_buckets
 from gossiper.core.exchange.peer_checks import check_peer, find_reply_failure
 from gossiper.core.lifecycle.clocks import PeerClocks
 from gossiper.core.lifecycle.phases import ALONE_INTERVALS
@@ -34,6 +34,7 @@ from gossiper.core.model.endpoints import format_port_ranges
 from gossiper.core.model.messages import (
     ALL_BUCKETS,
     STARTUP_GENERATION,
+    Buckets,
     GossipDigestAck,
     GossipDigestSyn,
     Request,
@@ -90,7 +91,7 @@ class Search:
         self._source: str | None = None
         """The peer that is sending more states than fit in one ACK. No other peer is asked in the meantime."""
         self._progressed_at = -math.inf
-        """The time of the last incomplete ACK that brought something new."""
+        """The time of the last ACK that brought an incomplete exchange closer to its end."""
         self._last_syn_ms = 0
         self._looped_syns_ms = deque[int](maxlen=ENDPOINTS_MAX)
         """The timestamps of this node's own SYNs that were routed back to it."""
@@ -123,12 +124,12 @@ class Search:
             return []
         return list(map(self._call, self.targets.take_due(is_urgent=self._is_receiving())))
 
-    def _call(self, peer: str) -> Effect:
-        syn = self._digests.build_syn(ALL_BUCKETS)
+    def _call(self, peer: str, buckets: Buckets = ALL_BUCKETS) -> Effect:
+        syn = self._digests.build_syn(buckets)
         # Each SYN has a unique timestamp, so that this node can recognize one that loops back to it.
         self._last_syn_ms = max(syn.as_of_ms, self._last_syn_ms + 1)
         receiver = "" if peer in self.targets.seeds else self.targets.former_peers.get(peer, "")  # Any seed will do.
-        return Send(peer, replace(syn, as_of_ms=self._last_syn_ms, receiver=receiver))
+        return Send(peer, replace(syn, as_of_ms=self._last_syn_ms, receiver=receiver, heartbeats=None))
 
     # -- messages ----------------------------------------------------------------------------------------------------
 
@@ -185,9 +186,9 @@ class Search:
         if ack.sender.generation == STARTUP_GENERATION:
             self.targets.record_starting(peer, endpoint)
             return []
-        return self._handle_report(peer, ack)
+        return self._handle_report(peer, syn, ack)
 
-    def _handle_report(self, peer: str, ack: GossipDigestAck) -> list[Effect]:
+    def _handle_report(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
         state, now = self._state, self._state.now.monotonic
         self.members_that_replied[ack.sender.endpoint] = None
         gossiped_states = [item for item in ack.states if item.heartbeat != PLACEHOLDER_HEARTBEAT]
@@ -195,14 +196,15 @@ class Search:
         for item in ack.states:
             if item.endpoint == state.endpoint and item.generation <= state.table.generation_max:
                 self.known_generation = max(self.known_generation, item.generation)
-        if not ack.deferred:
+        remaining = list_remaining_buckets(syn, ack)
+        if not remaining.indexes:
             self.has_view = True
-        elif new_count:  # Ask again only after progress, because rejected states would be sent again without end.
+        elif new_count or not ack.deferred:  # States that this node rejects would be sent again without end.
             self._progressed_at = now
             self.progress_count += 1
             if self._source is None and not self.has_view:
                 self._source = peer
-                return [self._call(peer)]
+                return [self._call(peer, remaining)]
         return []
 
     def _handle_failure(self, failure: SendFailed) -> list[Effect]:

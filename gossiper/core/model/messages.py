@@ -29,7 +29,13 @@ from typing import Final, NamedTuple, NoReturn, TypeVar
 
 from gossiper.core.model.application_states import MANAGED_KEYS
 from gossiper.core.model.versions import tick_of
-from gossiper.limits import ENDPOINT_STATES_BYTES_MAX, METADATA_BYTES_MAX, STATES_BYTES_MAX, STATES_PER_ENDPOINT_MAX
+from gossiper.limits import (
+    BUCKETS_MAX,
+    ENDPOINT_STATES_BYTES_MAX,
+    METADATA_BYTES_MAX,
+    STATES_BYTES_MAX,
+    STATES_PER_ENDPOINT_MAX,
+)
 
 #: The highest version of the gossip protocol that this code implements.
 PROTOCOL_VERSION: Final = 2
@@ -129,6 +135,10 @@ class Buckets(NamedTuple):
     def invert(self) -> Buckets:
         """Return the rest of the table."""
         return Buckets(self.total, tuple(sorted(set(range(self.total)).difference(self.indexes))))
+
+    def list_finest_indexes(self) -> list[int]:
+        """Return the indexes of the same part in a table of ``BUCKETS_MAX`` buckets."""
+        return [finest for index in self.indexes for finest in range(index, BUCKETS_MAX, self.total)]
 
 
 NO_BUCKETS: Final = Buckets(1, ())
@@ -235,6 +245,8 @@ class GossipDigestSyn:
     """The host id of the intended receiver. Any other node rejects the message. An empty string matches any node."""
     local_version: int = field(default=0, compare=False)
     """The version of the sender's own state, which it needs to interpret the ACK. It is not sent on the wire."""
+    postponed: tuple[int, ...] = field(default=(), compare=False)
+    """The buckets, of ``BUCKETS_MAX``, that the sender will list in later SYNs. They are not sent on the wire."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,8 +260,8 @@ class GossipDigestAck:
     requests: tuple[GossipDigest, ...] = ()
     """The endpoints for which the responder requests everything newer than ``states_version``."""
     states: tuple[EndpointState, ...] = ()
-    deferred: int = 0
-    """The number of endpoint states that did not fit in the message."""
+    deferred: tuple[int, ...] = ()
+    """The buckets, of ``BUCKETS_MAX``, with states that did not fit in the message."""
     heartbeats: HeartbeatColumn | None = None
     health_score: int = 0
     """The responder's local health score, as in :class:`EchoReply`."""

@@ -160,18 +160,17 @@ class EndpointTable:
         self._bucket_checksums[member.address_hash % BUCKETS_MAX] ^= change
 
     def get_bucket_checksums(self, count: int) -> tuple[int, ...]:
-        """Return the checksums of ``count`` buckets, which must be a power of two up to ``BUCKETS_MAX``."""
+        """Return the 32-bit checksums of ``count`` buckets, which must be a power of two up to ``BUCKETS_MAX``."""
         checksums = [0] * count
         for index, checksum in enumerate(self._bucket_checksums):
-            checksums[index % count] ^= checksum
+            checksums[index % count] ^= checksum & 0xFFFFFFFF
         return tuple(checksums)
 
     def list_gossiped(self, buckets: Buckets) -> list[Member]:
         """Return the members in ``buckets`` whose generations are known."""
         members: list[Member] = []
-        for index in buckets.indexes:
-            for finest_index in range(index, BUCKETS_MAX, buckets.total):
-                members += self._buckets.get(finest_index, ())
+        for index in buckets.list_finest_indexes():
+            members += self._buckets.get(index, ())
         return [member for member in members if member.generation]
 
 

@@ -177,7 +177,7 @@ async def test_endpoints_outside_allowed_networks_are_ignored() -> None:
             sender = gossip_pb2.Sender(cluster_name="shop", protocol_version=2, endpoint="127.0.0.1:9", generation=1)
             now = a.generation
             state = gossip_pb2.EndpointState(
-                endpoint="10.0.0.9:7000", generation=now, interval_ms=100, heartbeat=1, states_version=0
+                endpoint="10.0.0.9:7000", generation=now, interval_ms=100, heartbeat_offset=1
             )
             async with open_raw_channel(a.endpoint, a.credentials) as channel:
                 push: Any = channel.unary_unary("/gossiper.v1.GossipService/Deliver")

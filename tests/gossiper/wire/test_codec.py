@@ -48,7 +48,7 @@ from gossiper.core.model.messages import (
     measure_state,
     take_states,
 )
-from gossiper.core.model.versions import COUNTERS_PER_TICK
+from gossiper.core.model.versions import COUNTERS_PER_TICK, tick_of
 from gossiper.errors import PeerProtocolError
 from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec
@@ -105,13 +105,18 @@ SENDERS = st.builds(
     failure_detection=st.sampled_from(["monitors", "heartbeats"]),
 )
 CHECKSUMS = st.integers(0, 2**64 - 1)
+SHORT_CHECKSUMS = st.integers(0, 2**32 - 1)
 BUCKET_COUNTS = st.sampled_from([1, 2, 16, limits.BUCKETS_MAX])
 BUCKETS = BUCKET_COUNTS.flatmap(
     lambda total: st.sets(st.integers(0, total - 1), min_size=1).map(lambda some: Buckets(total, tuple(sorted(some))))
 )
-BUCKET_CHECKSUMS = st.sampled_from([0, 1, 4]).flatmap(lambda count: st.tuples(*[CHECKSUMS] * count))
+BUCKET_CHECKSUMS = st.sampled_from([0, 1, 4]).flatmap(lambda count: st.tuples(*[SHORT_CHECKSUMS] * count))
 DIGESTS = st.lists(
-    st.builds(GossipDigest, ENDPOINTS, INTEGERS, INTEGERS, INTEGERS, INTEGERS, st.integers(0, 2**32 - 1)),
+    st.builds(GossipDigest, ENDPOINTS, INTEGERS, INTEGERS, INTEGERS, INTEGERS, SHORT_CHECKSUMS).map(
+        lambda digest: digest._replace(
+            heartbeat=digest.heartbeat and max(digest.heartbeat, tick_of(digest.states_version))
+        )
+    ),
     max_size=6,
     unique_by=lambda digest: digest.endpoint,
 ).map(tuple)
@@ -195,7 +200,7 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
         BUCKET_CHECKSUMS,
         DIGESTS,
         states_tuples(),
-        PORTS,
+        BUCKETS.map(lambda buckets: buckets.indexes),
         COLUMNS,
         HEALTH_SCORES,
         DIGESTS,
@@ -373,6 +378,8 @@ def make_rumour(*convictions: Conviction) -> Rumour:
         (GossipDigestSyn(SENDER, 1, 0, Buckets(4, (2, 1))), "invalid_field", "ascending"),
         (GossipDigestSyn(SENDER, 1, 0, Buckets(4, (1, 1))), "invalid_field", "ascending"),
         (GossipDigestSyn(SENDER, 1, 0, Buckets(1, (0, 1))), "too_large", "buckets"),
+        (GossipDigestAck(SENDER, 1, deferred=(limits.BUCKETS_MAX,)), "invalid_field", "below"),
+        (GossipDigestAck(SENDER, 1, deferred=(2, 1)), "invalid_field", "ascending"),
         (GossipDigestAck(SENDER, 1, (0,) * 3), "invalid_field", "power"),
         (GossipDigestAck(SENDER, 1, (0,) * 2 * limits.BUCKETS_MAX), "invalid_field", "power"),
         (GossipDigestAck(SENDER, 1, health_score=9), "invalid_field", "health_score"),
@@ -530,7 +537,6 @@ def make_values_change(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
             "invalid_field",
             "states_version",
         ),
-        ({"from_version": 131}, "invalid_field", "from_version"),
         ({"reset": True}, "invalid_field", "from_version"),
         (
             make_values_change(("x", VersionedValue(16, "1"))),

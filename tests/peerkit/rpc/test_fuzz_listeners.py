@@ -235,6 +235,7 @@ def build_valid_values(node: KvStoreNode) -> dict[str, list[Any]]:
         "interval_ms": [100, 1000],
         "generation": generations,
         "heartbeat": [1, 5, 100],
+        "heartbeat_offset": [1, 5, 100],
         **{name: [5, 6] for name in ("session", "repair")},
         **{name: [0] for name in ("first_token", "tokens_after", "row_count")},
         **{name: [b"", b"\0\0\0\1"] for name in ("repaired_version", "purge_version")},
@@ -308,11 +309,11 @@ async def test_fabricated_members_do_not_count_toward_the_quorum_of_a_write(tmp_
         forged_message.sender.endpoint = "127.0.0.1:9"
         for port in (10, 11, 12):
             state = forged_message.states.add(
-                endpoint=f"127.0.0.1:{port}", interval_ms=1000, heartbeat=1, states_version=16
+                endpoint=f"127.0.0.1:{port}", interval_ms=1000, heartbeat_offset=1, states_version_offset=16
             )
             state.generation = node.gossiper.generation
-            state.values.add(key=DIGEST_KEY, version=16, value="0" * 16)
-            state.values.add(key="STATUS", version=16, value="NORMAL")
+            state.values.add(key=DIGEST_KEY, version_offset=16, value="0" * 16)
+            state.values.add(key="STATUS", version_offset=16, value="NORMAL")
         async with open_raw_channel(node.addresses.peers, node.gossiper.credentials) as channel:
             deliver = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].methods_by_name["Deliver"]
             assert await call_method(channel, deliver, forged_message.SerializeToString()) is grpc.StatusCode.OK

@@ -25,7 +25,7 @@ from gossiper.core.model.messages import (
     GossipDigestSyn,
 )
 from gossiper.core.state.quarantine import SavedPeer, build_rejection_state
-from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
+from gossiper.limits import BUCKETS_MAX, GENERATION_AHEAD_SECONDS_MAX
 
 EQUAL = Count("gossiper_exchanges_total", "equal", label_name="kind")
 DIFFERENT = Count("gossiper_exchanges_total", "different", label_name="kind")
@@ -166,7 +166,7 @@ def test_newcomer_gets_the_confirmed_and_gone_members_that_it_lacks() -> None:
     node.apply(C, {"STATUS": f"LEFT,{START.wall_ms + 1000}"})
     node.state.restore_peers([SAVED_PEER])
     ack, *rest = node.receive_digests()
-    assert (ack.states, ack.deferred, rest) == ((node.export(C),), 0, [[], False])
+    assert (ack.states, ack.deferred, rest) == ((node.export(C),), (), [[], False])
 
 
 @pytest.mark.parametrize("generation", [GENERATION, STARTUP_GENERATION])
@@ -176,7 +176,7 @@ def test_states_that_do_not_fit_are_deferred_and_none_starves(generation: int) -
     unsent = set(node.add_large_members())
     for _ in range(8):
         ack, effects, _ = node.receive_digests()
-        assert (len(ack.states), ack.deferred, effects) == (8, 2, [Count("gossiper_states_deferred_total", "", 2)])
+        assert (len(ack.states), len(ack.deferred), effects) == (8, 2, [Count("gossiper_states_deferred_total", "", 2)])
         unsent -= {state.endpoint for state in ack.states}
     assert not unsent
 
@@ -258,8 +258,8 @@ def test_requested_states_that_do_not_fit_are_counted() -> None:
 
 @pytest.mark.parametrize("obstacle", [None, "complete", "no update", "slow"])
 def test_deferred_states_are_fetched_immediately_after_a_fast_update(obstacle: str | None) -> None:
-    node, deferred = Node(), int(obstacle != "complete")
+    node, deferred = Node(), () if obstacle == "complete" else (3, 7)
     states = (replace(node.export(A), endpoint=A if obstacle == "no update" else B),)
     result = node.receive_ack(ALL_BUCKETS, was_fast=obstacle != "slow", states=states, deferred=deferred)
-    following = [] if obstacle else [Send(A, node.exchange.build_syn(ALL_BUCKETS))]
+    following = [] if obstacle else [Send(A, node.exchange.build_syn(Buckets(BUCKETS_MAX, deferred)))]
     assert result == ([DIFFERENT, *following], bool(deferred))

@@ -117,7 +117,8 @@ def test_checksums_match_their_description_after_every_change(
             change_state(node, *change)
         assert (node.table.checksum,) == compute_checksums(node.table, mode, 1)
         for count in (1, 4, 256):
-            assert node.table.get_bucket_checksums(count) == compute_checksums(node.table, mode, count)
+            low_bits = tuple(checksum % 2**32 for checksum in compute_checksums(node.table, mode, count))
+            assert node.table.get_bucket_checksums(count) == low_bits
 
 
 @MODES
@@ -163,12 +164,19 @@ def build_syn(engine: GossipEngine) -> GossipDigestSyn:
     return DigestExchange(engine.state, engine.detection, Random(1)).build_syn()
 
 
-def run_exchange(initiator: GossipEngine, responder: GossipEngine, syn: GossipDigestSyn | None = None) -> list[int]:
-    """Run one exchange and no other call, and return the size of each message in bytes."""
+def run_exchange(
+    initiator: GossipEngine,
+    responder: GossipEngine,
+    syn: GossipDigestSyn | None = None,
+    syns: list[GossipDigestSyn] | None = None,
+) -> list[int]:
+    """Run one exchange and no other call, and return the size of each message in bytes. ``syns`` collects the SYNs."""
     requests: list[Request] = [syn or build_syn(initiator)]
     sizes, peer = [], responder.state.endpoint
     for request in requests:
-        assert len(requests) <= 3, "an exchange has at most two SYNs and one ACK2"
+        assert len(requests) <= 3 + len(responder.state.table) // 100, "a small table needs two SYNs and one ACK2"
+        if syns is not None and isinstance(request, GossipDigestSyn):
+            syns.append(request)
         data = codec.encode(request)
         effects = responder.handle(
             RequestReceived(codec.DECODERS[codec.KINDS[type(request)]](data)), responder.state.now
@@ -331,6 +339,46 @@ def test_false_bucket_checksums_cannot_keep_an_exchange_going() -> None:
         effects = first.handle(ReplyReceived(A, syns[-1], ack), START)
         syns += [e.request for e in effects if isinstance(e, Send) and isinstance(e.request, GossipDigestSyn)]
         assert len(syns) == expected_count
+
+
+# -- pages ------------------------------------------------------------------------------------------------------------
+
+#: More members than two SYNs list.
+PAGED_PEERS: Final = list_peers(3_200)
+
+
+@MODES
+def test_one_exchange_lists_each_member_of_a_large_table_once(mode: str) -> None:
+    pair = create_pair(mode, [build_delta(peer, {"key": "old"}, verdict=1) for peer in PAGED_PEERS])
+    for number, engine in enumerate(pair):
+        engine.state.apply([build_delta(peer, {"key": "new"}, 11) for peer in PAGED_PEERS[number::2]], B)
+    syns: list[GossipDigestSyn] = []
+    run_exchange(*pair, syns=syns)
+    assert describe(pair[0]) == describe(pair[1])
+    listed = [digest.endpoint for syn in syns for digest in syn.digests]
+    assert len(listed) == len(set(listed))
+    assert sum(len(syn.heartbeats.lags) for syn in syns if syn.heartbeats) <= 2 * len(pair[0].state.table)
+
+
+def test_node_that_lacks_many_members_does_not_list_those_that_it_has_received() -> None:
+    first, second = create_pair("monitors")
+    second.state.apply([build_delta(peer, {"key": "x" * 500}, verdict=1) for peer in PAGED_PEERS], B)
+    syns: list[GossipDigestSyn] = []
+    run_exchange(first, second, syns=syns)
+    assert describe(first) == describe(second)
+    assert len(syns) > 10
+    assert sum(len(syn.digests) for syn in syns) < len(PAGED_PEERS) / 4
+
+
+def test_view_is_current_only_after_the_last_page() -> None:
+    first, second = create_pair("monitors", [build_delta(peer, verdict=1) for peer in PAGED_PEERS])
+    syns = [DigestExchange(first.state, first.detection, Random(1)).build_syn(ALL_BUCKETS)]
+    for syn in syns:
+        assert not first.freshness.is_view_current
+        effects = first.handle(ReplyReceived(A, syn, GossipDigestAck(second.state.sender, 0)), START)
+        syns += [e.request for e in effects if isinstance(e, Send) and isinstance(e.request, GossipDigestSyn)]
+    assert len(syns) == 3
+    assert first.freshness.is_view_current
 
 
 # -- forgetting -------------------------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from gossiper.core.model.effects import ReplyReceived, RequestReceived, Send, Se
 from gossiper.core.model.messages import (
     ALL_BUCKETS,
     PROTOCOL_VERSION,
+    Buckets,
     EndpointState,
     GossipDigestAck,
     GossipDigestAck2,
@@ -22,7 +23,7 @@ from gossiper.core.model.messages import (
 )
 from gossiper.core.model.versions import version_of
 from gossiper.engine import NodeEffect
-from gossiper.limits import METADATA_BYTES_MAX, STATES_BYTES_MAX
+from gossiper.limits import BUCKETS_MAX, METADATA_BYTES_MAX, STATES_BYTES_MAX
 
 A, B = "10.0.0.0:7000", "10.0.0.1:7000"
 OWNERS: Final = tuple(f"10.0.1.{n}:7000" for n in range(40))
@@ -67,7 +68,8 @@ def test_states_that_a_peer_never_accepts_do_not_starve_the_others(cluster: Clus
     for _ in range(60):
         ack = send_syn(cluster, GossipDigestSyn(SENDER, 0, buckets=ALL_BUCKETS))
         assert STATES_BYTES_MAX // 2 < sum(map(measure_state, ack.states)) <= STATES_BYTES_MAX
-        assert len(ack.states) + ack.deferred == len(OWNERS) + 1
+        deferred = cluster.engines[A].state.table.list_gossiped(Buckets(BUCKETS_MAX, ack.deferred))
+        assert {state.endpoint for state in ack.states} | {member.endpoint for member in deferred} == {A, *OWNERS}
         sent_endpoints |= {state.endpoint for state in ack.states}
     assert sent_endpoints == {A, *OWNERS}
 
@@ -112,7 +114,7 @@ def test_newcomer_does_not_lead_while_states_are_deferred() -> None:
     cluster = Cluster(2, alone_seconds=10.0)
     leader = cluster.add("10.0.0.2:7000", values={"role": "cron"})
     for tick in range(1, 30):
-        ack = GossipDigestAck(SENDER, 0, states=(make_state(OWNERS[0], tick),), deferred=1)
+        ack = GossipDigestAck(SENDER, 0, states=(make_state(OWNERS[0], tick),), deferred=(0,))
         leader.handle(
             ReplyReceived(SENDER.endpoint, GossipDigestSyn(leader.state.sender, 0, buckets=ALL_BUCKETS), ack),
             cluster.now,

@@ -220,7 +220,7 @@ def test_search_fails_if_the_states_never_end() -> None:
         for number in range(100):
             cluster.time += 10
             new_state = replace(state, generation=state.generation + number)
-            ack = GossipDigestAck(make_sender(A), cluster.now.wall_ms, states=(new_state,), deferred=1)
+            ack = GossipDigestAck(make_sender(A), cluster.now.wall_ms, states=(new_state,), deferred=(0,))
             node.handle(ReplyReceived(A, node.take_call(A), ack))
             assert node.get_outcome() is None
 
@@ -233,7 +233,7 @@ def test_search_fails_if_the_states_never_end() -> None:
 DAY = 86_400.0
 
 
-def reply_with_clock(node: StartingNode, peer: str, ahead_seconds: float, *, deferred: int = 0) -> None:
+def reply_with_clock(node: StartingNode, peer: str, ahead_seconds: float, *, deferred: tuple[int, ...] = ()) -> None:
     as_of_ms = round((node.cluster.now.wall - ahead_seconds) * 1000)
     ack = GossipDigestAck(make_sender(peer), as_of_ms, deferred=deferred)
     node.handle(ReplyReceived(peer, node.take_call(peer), ack))
@@ -245,7 +245,7 @@ def make_skewed_node(*offsets_seconds: float, silent_peers: tuple[str, ...] = ()
     node = StartingNode(Cluster(0), endpoint, seeds=(endpoint, *peers, *silent_peers))
     for peer, ahead_seconds in zip(peers, offsets_seconds, strict=True):
         # Only the last reply is complete, so that the node decides after all of them.
-        reply_with_clock(node, peer, ahead_seconds, deferred=int(peer != peers[-1]))
+        reply_with_clock(node, peer, ahead_seconds, deferred=() if peer == peers[-1] else (0,))
     return node
 
 

@@ -45,7 +45,7 @@ def test_checksum_follows_each_change(has_verdicts: bool, covered_heartbeat: int
     table.set_values(member, {}, 5, 0)
     assert table.checksum == compute_checksum(5, 0, covered_heartbeat)
     table.set_verdict(member, 1)
-    assert table.get_bucket_checksums(1) == (compute_checksum(5, 1, 0),)
+    assert table.checksum == compute_checksum(5, 1, 0)
     assert table.list_gossiped(ALL_BUCKETS) == [member]
 
 
@@ -57,7 +57,7 @@ def test_buckets_partition_the_members_by_the_hash_of_their_endpoints(count: int
     checksums = [0] * count
     for member in table:
         index = xxh3_128_intdigest(member.endpoint.encode()) % count
-        checksums[index] ^= member.checksum
+        checksums[index] ^= member.checksum % 2**32
         assert member in table.list_gossiped(Buckets(count, (index,)))
     assert table.get_bucket_checksums(count) == tuple(checksums)
     assert len(table.list_gossiped(Buckets(count, tuple(range(count))))) == len(table)
