@@ -662,8 +662,8 @@ class EndpointState(_message.Message):
     interval_ms: _builtins.int
     """The length of one tick. It is constant within a generation."""
     heartbeat_offset: _builtins.int
-    """The heartbeat, minus the tick of `from_version`. The heartbeat is 0 only if the state was loaded from disk after a
-    restart. That is allowed only in replies to a sender with generation 0, and is rejected wherever states are applied.
+    """The heartbeat, minus the tick of the states_version. A heartbeat of 0 marks a state that its owner has not
+    published, such as the notice that the sender rejects a generation. It is never merged.
     """
     from_version: _builtins.int
     """`values` contains every value with a version in (from_version, states_version] that has not been overwritten.

@@ -241,8 +241,8 @@ def _encode_state(state: EndpointState) -> gossip_pb2.EndpointState:
         generation=state.generation,
         interval_ms=state.interval_ms,
         from_version=state.from_version,
-        heartbeat_offset=state.heartbeat - tick_of(state.from_version),
         states_version_offset=state.states_version - state.from_version,
+        heartbeat_offset=state.heartbeat - tick_of(state.states_version),
         gc_version=state.gc_version,
         reset=state.reset,
         verdict=state.verdict,
@@ -594,8 +594,8 @@ def _decode_states(wire: Sequence[gossip_pb2.EndpointState]) -> tuple[EndpointSt
 
 def _decode_state(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointState:
     generation, from_version, gc_version = wire.generation, wire.from_version, wire.gc_version
-    heartbeat = tick_of(from_version) + wire.heartbeat_offset
-    states_version = from_version + wire.states_version_offset
+    states_version = check_number("states_version", from_version + wire.states_version_offset)
+    heartbeat = tick_of(states_version) + wire.heartbeat_offset
     if not 1 <= generation < limits.INTEGER_MAX:
         reject("invalid_generation", f"generation of {endpoint} must be 1 to 2**62 - 1, got {generation}")
     if heartbeat >= limits.INTEGER_MAX:
@@ -608,9 +608,8 @@ def _decode_state(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointStat
         )
     # The first version that cannot have been published yet.
     version_end = min((heartbeat + 1) << COUNTER_BITS, limits.INTEGER_MAX)
-    for field_name, version in (("states_version", states_version), ("gc_version", gc_version)):
-        if version >= version_end:
-            reject("invalid_field", f"{field_name} {version} of {endpoint} is later than its heartbeat {heartbeat}")
+    if gc_version >= version_end:
+        reject("invalid_field", f"gc_version {gc_version} of {endpoint} is later than its heartbeat {heartbeat}")
     if wire.reset and from_version != 0:
         reject("invalid_field", f"the full state of {endpoint} must have from_version 0, got {from_version}")
     verdict = check_number("verdict", wire.verdict)

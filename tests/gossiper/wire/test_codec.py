@@ -530,7 +530,6 @@ def make_values_change(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
         ({"interval_ms": 0}, "invalid_field", "interval_ms"),
         ({"interval_ms": limits.INTERVAL_MS_MIN - 1}, "invalid_field", "interval_ms"),
         ({"interval_ms": limits.INTERVAL_MS_MAX + 1}, "invalid_field", "interval_ms"),
-        ({"states_version": 160}, "invalid_field", "states_version"),
         ({"gc_version": 160}, "invalid_field", "gc_version"),
         (
             {"heartbeat": limits.INTEGER_MAX - 1, "states_version": limits.INTEGER_MAX},

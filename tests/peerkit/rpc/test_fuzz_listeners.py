@@ -308,9 +308,7 @@ async def test_fabricated_members_do_not_count_toward_the_quorum_of_a_write(tmp_
         forged_message = gossip_pb2.GossipDigestAck2(sender=gossip_pb2.Sender(cluster_name="test", protocol_version=2))
         forged_message.sender.endpoint = "127.0.0.1:9"
         for port in (10, 11, 12):
-            state = forged_message.states.add(
-                endpoint=f"127.0.0.1:{port}", interval_ms=1000, heartbeat_offset=1, states_version_offset=16
-            )
+            state = forged_message.states.add(endpoint=f"127.0.0.1:{port}", interval_ms=1000, states_version_offset=16)
             state.generation = node.gossiper.generation
             state.values.add(key=DIGEST_KEY, version_offset=16, value="0" * 16)
             state.values.add(key="STATUS", version_offset=16, value="NORMAL")
