@@ -2,7 +2,7 @@
 #
 # `make test` needs only Python. `make test-slow` also installs servers and a browser: see scripts/programs.py.
 .DEFAULT_GOAL := help
-.PHONY: help cluster demo docs test test-slow soak mutate bench check format generate setup setup-dev clean
+.PHONY: help cluster demo digests docs test test-slow soak mutate bench check format generate setup setup-dev clean
 MAKEFLAGS += --no-print-directory
 
 PYTHON_IN_VENV := .venv/bin/python
@@ -16,6 +16,10 @@ demo: setup  ## Start three nodes, make one fall behind, repair it and verify th
 
 cluster: setup  ## Start five nodes and open a web page from which you can kill them
 	@.venv/bin/kvstore cluster --nodes 5 --repair-period-seconds 0 $(ARGS)
+
+digests:  ## Compare the bytes of the digest exchange with Cassandra's, and draw build/digests.svg: ARGS=--help (1 min)
+	@sh scripts/setup.sh plots
+	@$(PYTHON_IN_VENV) -m benchmarks.digests --members 10,100,1000 --plot build/digests.svg $(ARGS)
 
 docs: setup-dev  ## Build the documentation site in build/site
 	@$(PYTHON_IN_VENV) -m scripts.docs

@@ -20,15 +20,15 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks import report
-from benchmarks.common import ROOT, Json, collect_environment, format_environment, log_progress
+from benchmarks.common import RESULTS, ROOT, Json, collect_environment, format_environment, log_progress
 
 #: The benchmarks that report only counts and virtual time. Other load does not affect them, so they run concurrently.
-SIMULATED: Final = ("cold_start", "detection", "spread", "sharded_balance")
+SIMULATED: Final = ("cold_start", "digests", "steady_changes", "detection", "spread", "sharded_balance")
 #: The benchmarks that depend on real time. They run one after the other.
 TIMED: Final = (
     "exchange",
     "large_table",
-    "tree",
+    "algorithms",
     "repair",
     "peers",
     "sharded_repair",
@@ -114,7 +114,7 @@ def main() -> int:
     if unknown_names := set(options.names) - set(NAMES):
         parser.error(f"unknown benchmark {', '.join(sorted(unknown_names))}; choose from {', '.join(NAMES)}")
     commit = collect_environment()["commit"]
-    results: dict[str, Json] = json.loads(report.RESULTS.read_text()) if report.RESULTS.exists() else {}
+    results: dict[str, Json] = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
     if options.write and (missing_names := set(NAMES) - {*results, *(options.names or NAMES)}):
         parser.error(f"no result is stored for {', '.join(sorted(missing_names))}; add these to the names")
     if options.write and (commit == "unknown" or commit.endswith("-dirty")):
@@ -138,7 +138,7 @@ def main() -> int:
         log_progress("\n".join(["", *failures, *(["Nothing was written."] if options.write else [])]))
         return 1
     if options.write:
-        report.RESULTS.write_text(json.dumps({name: results[name] for name in NAMES}, indent=1) + "\n")
+        RESULTS.write_text(json.dumps({name: results[name] for name in NAMES}, indent=1) + "\n")
         report.main()
     return 0
 

@@ -1,13 +1,15 @@
-"""Measure the cost of maintaining the hash tree and the sketches that repair uses, for 1,000,000 rows.
+"""Time the digest exchange, phi, and the tree and sketches of repair with pytest-benchmark.
 
-Usage: ``python -m benchmarks.tree [--json]``
+Usage: ``pytest benchmarks``, or ``python -m benchmarks.algorithms [--json]`` for a table of CPU times.
 
-``build`` indexes a store from scratch, with the rows in token order. ``update`` applies a batch of 1,000 writes by
-removing the old rows and adding the new ones. ``copy`` takes the snapshot that a repair needs, which blocks writers.
+An exchange runs between two nodes with 1,000 members. The detector has a full history. The store has 1,000,000 rows:
+``build`` indexes it from scratch, ``update`` applies a batch of 1,000 writes, and ``copy`` takes the snapshot that a
+repair needs, which blocks writers.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import subprocess
@@ -24,10 +26,35 @@ from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import SketchBank
 from antientropy.core.tokens import TokenRange
 from benchmarks.common import ROOT, Json, create_parser, format_table, print_result
+from benchmarks.engines import EnginePair
+from benchmarks.states import Difference, build_snapshot
+from gossiper import PhiAccrualFailureDetector
 
+MEMBERS: Final = 1_000
 ROWS: Final = 1_000_000
 BATCH_ROWS: Final = 1_000
 TIMEOUT_SECONDS: Final = 600
+
+
+@pytest.mark.parametrize("difference", [Difference.NONE, Difference.ONE_VALUE, Difference.ALL_VALUES])
+def test_exchange(benchmark: Any, difference: Difference) -> None:
+    snapshot = build_snapshot(MEMBERS, difference)
+    pair = EnginePair(snapshot, "monitors")
+    messages = benchmark.pedantic(pair.synchronize, setup=lambda: pair.load(snapshot), rounds=21, warmup_rounds=1)
+    assert pair.is_converged()
+    benchmark.extra_info.update(bytes=sum(map(len, messages)))
+
+
+def test_record_heartbeat_and_compute_phi(benchmark: Any) -> None:
+    detector = PhiAccrualFailureDetector(2.0, clock=itertools.count().__next__)  # Each reading takes a second.
+
+    def record_and_compute() -> float:
+        detector.record_heartbeat()
+        return detector.phi
+
+    for _ in range(1_001):
+        record_and_compute()
+    assert benchmark(record_and_compute) < 1
 
 
 def generate_rows(count: int, seed: int = 1) -> RowDigests:

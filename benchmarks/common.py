@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any, Final
 
 ROOT: Final = Path(__file__).resolve().parent.parent
+#: The stored results of the last complete run.
+RESULTS: Final = ROOT / "benchmarks" / "results.json"
 
 Json = dict[str, Any]
 
@@ -59,7 +61,15 @@ def log_progress(text: str) -> None:
 def format_table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     """Return a Markdown table whose first column is left-aligned and whose other columns are right-aligned."""
     lines = [header, ["---", *["---:"] * (len(header) - 1)], *([_format_cell(value) for value in row] for row in rows)]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    first_width, *widths = (max(map(len, column)) for column in zip(*lines, strict=True))
+    padded = [[first.ljust(first_width), *map(str.rjust, cells, widths)] for first, *cells in lines]
+    return "\n".join(f"| {' | '.join(line)} |" for line in padded)
+
+
+def format_bytes(count: float) -> str:
+    """Return a size with three significant digits at most, such as ``617 B`` or ``1.54 MB``."""
+    divisor, unit = (1e6, "MB") if count >= 999_500 else (1e3, "kB") if count >= 999.5 else (1, "B")
+    return f"{count / divisor:.3g} {unit}"
 
 
 def _format_cell(value: object) -> str:
@@ -77,15 +87,12 @@ def read_cpu_seconds(pids: Iterable[int]) -> float:
 
 def collect_environment() -> Json:
     """Return the processor, platform, Python version, commit and date, but no host names or paths."""
-    commit = subprocess.run(
-        ["git", "describe", "--always", "--dirty", "--abbrev=10"], cwd=ROOT, capture_output=True, text=True, check=False
-    )
     return {
         "cpu": _read_cpu_model(),
         "cores": os.cpu_count(),
         "system": f"{platform.system()} {platform.machine()}",
         "python": platform.python_version(),
-        "commit": commit.stdout.strip() or "unknown",
+        "commit": _describe_commit(),
         "date": datetime.now(UTC).date().isoformat(),
     }
 
@@ -96,6 +103,14 @@ def format_environment(machine: Json) -> str:
         f"{machine['cpu']}, {machine['cores']} cores, {machine['system']}, Python {machine['python']}, "
         f"commit {machine['commit']}, {machine['date']}"
     )
+
+
+def _describe_commit() -> str:
+    command = ["git", "describe", "--always", "--dirty", "--abbrev=10"]
+    try:
+        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.strip()
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
 
 
 def _read_cpu_model() -> str:

@@ -96,8 +96,11 @@ class ObservedCluster(MemoryCluster):
                 else:
                     self.falsely_convicted.add(event.endpoint)
             elif isinstance(event, StateChanged) and event.endpoint != observer:
-                for key in self._receive_times.keys() & event.keys:
-                    self._receive_times[key].append(self.now())
+                self._record_change(observer, event)
+
+    def _record_change(self, observer: str, event: StateChanged) -> None:  # noqa: ARG002 - for subclasses
+        for key in self._receive_times.keys() & event.keys:
+            self._receive_times[key].append(self.now())
 
     async def measure_changes(self, count: int) -> list[float]:
         """Let random members publish ``count`` changes. Return the seconds until all members knew each of them."""

@@ -186,8 +186,15 @@ class Cluster:
 
     def count_packets(self) -> int:
         """Return the number of packets that the members have sent to each other."""
-        lines = (self._net / "dev").read_text().splitlines()
-        return next(int(line.partition(":")[2].split()[1]) for line in lines if line.lstrip().startswith("lo:"))
+        return self._read_ip_counter("snmp", "Ip:", "InReceives")
+
+    def count_ip_bytes(self) -> int:
+        """Return the size of those packets, including their IP headers."""
+        return self._read_ip_counter("netstat", "IpExt:", "InOctets")
+
+    def _read_ip_counter(self, file: str, group: str, name: str) -> int:
+        names, values = (line.split() for line in (self._net / file).read_text().splitlines() if line.startswith(group))
+        return int(values[names.index(name)])
 
     def count_connections(self) -> list[int]:
         """Return the number of established TCP connections of each member, both incoming and outgoing."""

@@ -8,7 +8,7 @@ sequence, with default settings. Requires Linux.
 The members share a network namespace in which each has its own address. Python members import their library and wait
 for each other, so that the start can be reported with and without imports. These phases follow:
 
-* ``idle``: After 15 quiet seconds, CPU time, packets and connections are measured for 30 s.
+* ``idle``: After 30 quiet seconds, CPU time, traffic and connections are measured for 90 s.
 * ``overload``: Busy loops starve all members of CPU time. Afterward, the benchmark measures the time until the packet
   rate stays within 25 % of the idle rate. This phase requires ``idle``, and runs only for gossiper in plaintext.
 * ``failures``: Some processes are killed, and then some hosts fail: their processes are suspended and their packets are
@@ -17,7 +17,7 @@ for each other, so that the start can be reported with and without imports. Thes
   loops of other members are blocked, which must not get them convicted.
 * ``small``: The idle CPU time is measured again in new clusters of 10 and 30 members.
 
-A healthy member counts as convicted if any member ever reports it down. Each library takes about five minutes.
+A healthy member counts as convicted if any member ever reports it down. Each library takes about six minutes.
 """
 
 from __future__ import annotations
@@ -42,12 +42,13 @@ from peerkit.tls.secret import generate_secret
 
 LIBRARIES: Final = ("gossiper", "kinship", "memberlist")
 PHASES: Final = ("idle", "overload", "failures", "small")
-QUIET_SECONDS: Final = 15.0
-#: A multiple of the periods at which an idle member exchanges digests and renews its heartbeat stream.
-IDLE_SECONDS: Final = 30.0
+QUIET_SECONDS: Final = 30.0
+#: A multiple of the periods at which an idle member exchanges digests and renews its heartbeat stream. It is also
+#: the period at which each of 100 members of memberlist exchanges its full state, for the first time after 90 to 120 s.
+IDLE_SECONDS: Final = 90.0
 SMALL_SIZES: Final = (10, 30)
-#: Small clusters are quiet sooner.
-SMALL_QUIET_SHARE: Final = 1 / 3
+#: The share of those times that small clusters get.
+SMALL_TIME_SHARE: Final = 1 / 3
 #: After an overload, the packet rate is observed for this long, as a moving average over the window.
 RECOVERY_SECONDS: Final = 60
 RATE_WINDOW_SECONDS: Final = 10
@@ -66,6 +67,7 @@ ROW_TITLES: Final = {
     "idle_cpu_percent": "CPU of an idle member, %",
     **{f"idle_cpu_percent_{size}": f"the same with {size} members, %" for size in SMALL_SIZES},
     "idle_packets_per_second": "packets of an idle member per second",
+    "idle_ip_bytes_per_second": "IP bytes of an idle member per second",
     "connections": "open connections of a member: median / max",
     "memory_mb": "memory of a member, MB",
     "starved_cpu_percent": "overload: CPU that a member got, %",
@@ -95,7 +97,7 @@ def measure(library: str, options: argparse.Namespace, *, has_secret: bool = Fal
             if result["start_seconds"] == math.inf:
                 phases.clear()
             if "idle" in phases:
-                record("idle", _measure_idle(cluster, QUIET_SECONDS))
+                record("idle", _measure_idle(cluster, 1.0))
                 if "overload" in phases and options.starve_seconds and name == "gossiper":
                     record("overload", _measure_overload(cluster, options, result["idle_packets_per_second"]))
             if "failures" in phases:
@@ -107,7 +109,7 @@ def measure(library: str, options: argparse.Namespace, *, has_secret: bool = Fal
         for size in SMALL_SIZES:
             with open_cluster(command, size, logs / f"{name}-{size}") as cluster:
                 if math.inf not in cluster.start(has_imports=is_python):
-                    idle = _measure_idle(cluster, QUIET_SECONDS * SMALL_QUIET_SHARE)
+                    idle = _measure_idle(cluster, SMALL_TIME_SHARE)
                     record("small", {f"idle_cpu_percent_{size}": idle["idle_cpu_percent"]})
     return result
 
@@ -137,16 +139,18 @@ def _measure_start(cluster: Cluster, *, has_imports: bool) -> Json:
     return result | {"start_after_imports_seconds": join_seconds} if has_imports else result
 
 
-def _measure_idle(cluster: Cluster, quiet_seconds: float) -> Json:
-    pids = cluster.pids
-    time.sleep(quiet_seconds)
-    cpu_seconds, packets = read_cpu_seconds(pids), cluster.count_packets()
-    time.sleep(IDLE_SECONDS)
+def _measure_idle(cluster: Cluster, time_share: float) -> Json:
+    pids, idle_seconds = cluster.pids, time_share * IDLE_SECONDS
+    time.sleep(time_share * QUIET_SECONDS)
+    cpu_seconds, packets, ip_bytes = read_cpu_seconds(pids), cluster.count_packets(), cluster.count_ip_bytes()
+    time.sleep(idle_seconds)
+    ip_bytes = cluster.count_ip_bytes() - ip_bytes
     cpu_seconds, packets = read_cpu_seconds(pids) - cpu_seconds, cluster.count_packets() - packets
     pages = statistics.median(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids)
     return {
-        "idle_cpu_percent": 100 * cpu_seconds / IDLE_SECONDS / len(pids),
-        "idle_packets_per_second": packets / IDLE_SECONDS / len(pids),
+        "idle_cpu_percent": 100 * cpu_seconds / idle_seconds / len(pids),
+        "idle_packets_per_second": packets / idle_seconds / len(pids),
+        "idle_ip_bytes_per_second": ip_bytes / idle_seconds / len(pids),
         "connections": cluster.count_connections(),
         "memory_mb": pages * PAGE_BYTES / 1e6,
     }

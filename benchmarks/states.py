@@ -1,12 +1,14 @@
 """Snapshots of two nodes just before they gossip, used as input for every library.
 
-In a steady state of Cassandra only heartbeats change, and an exchange leaves both nodes with the newer heartbeat of
-each endpoint. That is simulated for one minute of rounds, with random phases and Cassandra's peer selection. The other
-differences start from two nodes that have just exchanged those heartbeats. Every node has published seven values at
-startup and LOAD later. Uptimes are up to 30 days, because a new cluster has smaller numbers, which take fewer bytes.
+Every node has published seven values at startup and LOAD later. Uptimes are up to 30 days, because a new cluster has
+smaller numbers, which take fewer bytes.
+
+A model decides how far each node's view lags behind. In every second, each member exchanges everything with one random
+peer, after which both have the newer state of each endpoint. No message is lost, no change is pushed, and the
+occasional calls to seeds are omitted. ``benchmarks.steady_changes`` measures complete members instead.
 
 ``python -m benchmarks.states N`` prints a snapshot as JSON. It contains ``cluster_name``, ``as_of_ms`` (the wall
-clock of ``a``), and the nodes ``a`` and ``b``, each with an ``endpoint`` and a ``view``. A view lists each endpoint's
+clock), and the nodes ``a`` and ``b``, each with an ``endpoint`` and a ``view``. A view lists each endpoint's
 ``generation`` (epoch seconds), ``heartbeat`` (ticks), ``states_version`` and ``values``. Each value has a ``key``, a
 ``version`` (tick * 16 + counter) and a ``value``.
 """
@@ -14,29 +16,28 @@ clock of ``a``), and the nodes ``a`` and ``b``, each with an ``endpoint`` and a 
 from __future__ import annotations
 
 import json
-import math
 import sys
 import uuid
+from collections.abc import Iterator
 from enum import StrEnum
 from functools import lru_cache
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
+from benchmarks.common import Json
 from gossiper.core.model.messages import PROTOCOL_VERSION, EndpointState, VersionedValue
 from gossiper.core.model.versions import version_of
 
-EPOCH_SECONDS: Final = 1_700_000_000.0
+EPOCH_SECONDS: Final = 1_700_000_000
 INTERVAL_MS: Final = 1000
 #: The number of rounds after which the lag between nodes no longer depends on the fully converged initial state.
-ROUNDS: Final = 60
+WARM_UP_ROUNDS: Final = 30
+#: The number of exchanges that are recorded after that.
+RECORDED_EXCHANGES: Final = 400
 AGE_SECONDS: Final = (3_600, 30 * 86_400)
-#: The standard deviation of the wall clock error, typical of clocks synchronized by NTP.
-CLOCK_ERROR_SECONDS: Final = 0.05
-
-Json = dict[str, Any]
 
 
 class Difference(StrEnum):
@@ -53,7 +54,7 @@ class Difference(StrEnum):
 
 def build_snapshot(endpoints: int, difference: Difference = Difference.HEARTBEATS) -> Json:
     """Return the cluster views of two nodes. The same arguments always produce the same snapshot."""
-    snapshot = _build_steady_snapshot(endpoints)
+    (snapshot,) = build_steady_snapshots(endpoints, count=1)
     if difference is Difference.HEARTBEATS:
         return snapshot
     owners = {snapshot[side]["endpoint"]: side for side in "ab"}
@@ -66,19 +67,55 @@ def build_snapshot(endpoints: int, difference: Difference = Difference.HEARTBEAT
     elif difference is Difference.ALL_VALUES:
         holders = {name: "ab"[index % 2] for index, name in enumerate(names)} | owners
 
+    def change(entry: Json) -> Json:
+        heartbeat = entry["heartbeat"] + 1
+        return _publish_load(entry | {"heartbeat": heartbeat}, heartbeat)
+
     def build_side(side: str) -> Json:
-        view = [_change_load(entry) if holders.get(entry["endpoint"]) == side else entry for entry in entries]
+        view = [change(entry) if holders.get(entry["endpoint"]) == side else entry for entry in entries]
         return {"endpoint": snapshot[side]["endpoint"], "view": view}
 
     return snapshot | {side: build_side(side) for side in "ab"}
 
 
-def _change_load(entry: Json) -> Json:
-    """Return the entry of a view after its owner has published a new LOAD with its next heartbeat."""
-    heartbeat, (*values, load) = entry["heartbeat"] + 1, entry["values"]
-    version = version_of(heartbeat, 0)
-    values.append(load | {"version": version, "value": f"{float(load['value']) + 1:.1f}"})
-    return entry | {"heartbeat": heartbeat, "states_version": version, "values": values}
+def build_steady_snapshots(
+    endpoints: int, *, count: int, change_seconds: int | None = None, neighbor_count: int | None = None
+) -> Iterator[Json]:
+    """Yield ``count`` snapshots that together represent the exchanges of the model, from small to large differences.
+
+    Args:
+        endpoints: The size of the cluster.
+        count: The number of snapshots. Each is the median of an equal share of the recorded exchanges.
+        change_seconds: The period at which every member publishes LOAD, or None if no value changes.
+        neighbor_count: The number of fixed peers from which a member chooses, or None if it chooses from all.
+    """
+    members, exchanges, rng = _build_members(endpoints), _record_exchanges(endpoints, neighbor_count), Random(1)
+    for number in range(count):
+        phases = [rng.randrange(change_seconds or 1) for _ in members]
+        snapshot: Json = {"cluster_name": "simulation", "as_of_ms": 1000 * EPOCH_SECONDS}
+        exchange = exchanges[int((number + 0.5) / count * len(exchanges))]
+        for side, owner, lags in zip("ab", members[-2:], exchange, strict=True):
+            entries = []
+            for member, lag, phase in zip(members, lags.tolist(), phases, strict=True):
+                heartbeat = member["heartbeat"] - lag
+                entry = member | {"heartbeat": heartbeat}
+                if change_seconds is not None:
+                    entry = _publish_load(entry, heartbeat - (heartbeat - phase) % change_seconds)
+                entries.append(entry)
+            snapshot[side] = {"endpoint": owner["endpoint"], "view": entries}
+        yield snapshot
+
+
+def _publish_load(entry: Json, tick: int) -> Json:
+    """Return the entry of a view with the LOAD that its owner has published at ``tick``."""
+    version, load = version_of(tick, 0), draw_load(Random(entry["generation"] * tick))
+    values = [*entry["values"][:-1], {"key": "LOAD", "version": version, "value": load}]
+    return entry | {"states_version": version, "values": values}
+
+
+def draw_load(rng: Random) -> str:
+    """Return a value of LOAD, which is a number of bytes as Cassandra publishes it."""
+    return f"{rng.uniform(1e9, 9e11):.1f}"
 
 
 def parse_state(entry: Json) -> EndpointState:
@@ -90,63 +127,43 @@ def parse_state(entry: Json) -> EndpointState:
 
 
 @lru_cache(maxsize=1)
-def _build_steady_snapshot(endpoints: int) -> Json:
+def _build_members(endpoints: int) -> list[Json]:
+    """Return each member's own entry, in the order of the addresses. Each has published LOAD about 30 s ago."""
+    rng, members = Random("1/members"), []
+    for node in range(endpoints):
+        name, age = f"10.{node >> 8 & 255}.{node & 255}.{node % 250 + 1}:7000", rng.randrange(*AGE_SECONDS)
+        # A generation is a whole second, so a heartbeat may be one tick behind what the clock predicts.
+        generation = EPOCH_SECONDS - age - rng.randrange(2)
+        entry = {"endpoint": name, "generation": generation, "heartbeat": age, "values": build_values(node, name, rng)}
+        members.append(_publish_load(entry, age - rng.randrange(25, 45)))
+    return sorted(members, key=lambda entry: entry["endpoint"])
+
+
+@lru_cache(maxsize=2)
+def _record_exchanges(endpoints: int, neighbor_count: int | None) -> list[NDArray[np.int8]]:
+    """Run the model, and return the views before some exchanges, sorted by how much they differ.
+
+    Each array has a row for the initiator and one for the responder, with the ticks by which its copy of each member
+    lags. Those two are also the last two columns.
+    """
     rng = Random("1/rounds")
-    start_times = np.array([rng.uniform(0.0, 2.0) for _ in range(endpoints)])
-    heartbeats = _simulate_rounds(start_times, rng)
-    # The node with the earliest phase starts the next round and increments its heartbeat.
-    a = int(np.argmin(start_times % 1.0))
-    b = rng.choice([node for node in range(endpoints) if node != a])
-    heartbeats[a, a] += 1
-    names = [f"10.{node >> 8 & 255}.{node & 255}.{node % 250 + 1}:7000" for node in range(endpoints)]
-    values = [build_values(node, names[node], rng) for node in range(endpoints)]
-    clock_errors = [rng.gauss(0.0, CLOCK_ERROR_SECONDS) for _ in range(endpoints)]
-    generations = [math.floor(EPOCH_SECONDS + start_times[node] + clock_errors[node]) for node in range(endpoints)]
-
-    rng = Random("1/age")
-    order = sorted(range(endpoints), key=names.__getitem__)
-    ages = {node: rng.randrange(*AGE_SECONDS) for node in order}
-    for node in order:
-        values[node][-1]["version"] += version_of(ages[node], 0)
-
-    def build_view(observer: int) -> Json:
-        rows = [
-            {
-                "endpoint": names[node],
-                "generation": generations[node] - ages[node],
-                "heartbeat": int(heartbeats[observer, node]) + ages[node],
-                "states_version": values[node][-1]["version"],
-                "values": values[node],
-            }
-            for node in order
-        ]
-        return {"endpoint": names[observer], "view": rows}
-
-    as_of = EPOCH_SECONDS + ROUNDS + 3 + float(start_times[a] % 1.0) + clock_errors[a]
-    return {"cluster_name": "simulation", "as_of_ms": round(as_of * 1000), "a": build_view(a), "b": build_view(b)}
-
-
-def _simulate_rounds(start_times: NDArray[np.float64], rng: Random) -> NDArray[np.int8]:
-    """Return the heartbeat that each node (row) has for each endpoint (column). Nodes 0 and 1 are the seeds."""
-    nodes = len(start_times)
-    heartbeats = np.ones((nodes, nodes), dtype=np.int8)
-    for second in range(3, ROUNDS + 3):
-        for node in np.argsort(start_times % 1.0, kind="stable").tolist():
-            heartbeats[node, node] = second - int(start_times[node])
-            for peer in _select_peers(node, nodes, rng):
-                heartbeats[node] = heartbeats[peer] = np.maximum(heartbeats[node], heartbeats[peer])
-    return heartbeats
-
-
-def _select_peers(node: int, nodes: int, rng: Random) -> list[int]:
-    """Select a random peer and occasionally a seed, as Cassandra does."""
-    rng.random()  # Removing this draw would change the snapshots, and with them the published figures.
-    seeds = [seed for seed in range(min(2, nodes - 1)) if seed != node]
-    index = rng.randrange(nodes - 1)
-    peers = [index if index < node else index + 1]
-    if seeds and peers[0] not in seeds and rng.random() <= len(seeds) / (nodes - 1):
-        peers.append(seeds[rng.randrange(len(seeds))])
-    return peers
+    # As in gossiper's overlay, the neighbors of a member are its successors on random rings.
+    rings = [rng.sample(range(endpoints), endpoints) for _ in range(neighbor_count or 0)]
+    successors = [dict(zip(ring, ring[1:] + ring[:1], strict=True)) for ring in rings]
+    order = rng.sample(range(endpoints), endpoints)  # The members start their rounds at different phases.
+    ticks = np.zeros((endpoints, endpoints), dtype=np.int8)  # The tick that each member (row) has of each (column).
+    exchanges: list[NDArray[np.int8]] = []
+    tick = 0
+    while len(exchanges) < RECORDED_EXCHANGES:
+        tick += 1
+        for a in order:
+            ticks[a, a] = tick
+            b = rng.choice(successors)[a] if successors else (a + rng.randrange(1, endpoints)) % endpoints
+            if tick > WARM_UP_ROUNDS and len(exchanges) < RECORDED_EXCHANGES:
+                lags = ticks.diagonal() - ticks[[a, b]]
+                exchanges.append(np.hstack([np.delete(lags, [a, b], axis=1), lags[:, [a, b]]]))
+            ticks[a] = ticks[b] = np.maximum(ticks[a], ticks[b])
+    return sorted(exchanges, key=lambda lags: int(np.abs(lags[0] - lags[1]).sum()))
 
 
 def build_values(node: int, name: str, rng: Random) -> list[Json]:
@@ -162,7 +179,7 @@ def build_values(node: int, name: str, rng: Random) -> list[Json]:
         "STATUS": "NORMAL",
     }
     values = [{"key": key, "version": version_of(1, 0), "value": value} for key, value in initial_values.items()]
-    return [*values, {"key": "LOAD", "version": load_version, "value": f"{rng.uniform(1e9, 9e11):.1f}"}]
+    return [*values, {"key": "LOAD", "version": load_version, "value": draw_load(rng)}]
 
 
 if __name__ == "__main__":

@@ -49,13 +49,13 @@ class Peer:
         shutil.copytree(Path(__file__).parent / self.name, BUILD / self.name, dirs_exist_ok=True)
         self._call(self.build_command)
 
-    def run(self, *files: Path) -> Json:
-        """Run the program on ``files`` and return its JSON output.
+    def run(self, *arguments: str | Path) -> Json:
+        """Run the program with ``arguments`` and return its JSON output.
 
         Raises:
             PeerUnavailableError: If the program fails or times out.
         """
-        result: Json = json.loads(self._call((*self.run_command, *map(str, files))).splitlines()[-1])
+        result: Json = json.loads(self._call((*self.run_command, *map(str, arguments))).splitlines()[-1])
         return result
 
     def _call(self, command: tuple[str, ...]) -> str:

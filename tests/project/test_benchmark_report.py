@@ -10,13 +10,13 @@ import pytest
 
 from benchmarks import __main__ as runner
 from benchmarks import report
-from benchmarks.common import Json
+from benchmarks.common import RESULTS, Json
 
 pytestmark = pytest.mark.slow
 
 
 def test_stored_results_can_be_rendered(tmp_path: Path) -> None:
-    results = json.loads(report.RESULTS.read_text())
+    results = json.loads(RESULTS.read_text())
     assert report.build_sections(results)
     report.draw_plots(results, tmp_path)
     assert {path.name for path in tmp_path.iterdir()} == {path.name for path in report.PLOTS.iterdir()}
@@ -25,7 +25,8 @@ def test_stored_results_can_be_rendered(tmp_path: Path) -> None:
 class FakeRun:
     """A run of ``--write`` whose benchmarks return the stored results immediately."""
 
-    def __init__(self) -> None:
+    def __init__(self, results: Path) -> None:
+        self.results = results
         self.commit = "0123456789"
         self.overrides: dict[str, Json] = {}
         self.calls: list[str] = []
@@ -37,13 +38,13 @@ class FakeRun:
 
 @pytest.fixture
 def fake_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeRun:
-    run = FakeRun()
+    run = FakeRun(tmp_path / "results.json")
     monkeypatch.setattr(sys, "argv", ["benchmarks", "--write"])
     monkeypatch.setattr(runner, "ROOT", tmp_path)
     monkeypatch.setattr(runner, "run_benchmark", run.run_benchmark)
     monkeypatch.setattr(runner, "collect_environment", lambda: {"commit": run.commit})
     monkeypatch.setattr(runner, "measure_busy_share", lambda: 0.0)
-    monkeypatch.setattr(report, "RESULTS", tmp_path / "results.json")
+    monkeypatch.setattr(runner, "RESULTS", run.results)
     monkeypatch.setattr(report, "main", lambda: None)
     return run
 
@@ -52,11 +53,11 @@ def fake_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeRun:
 def test_incomplete_run_writes_nothing_and_can_be_continued(fake_run: FakeRun, defect: Json) -> None:
     fake_run.overrides["store"] = defect
     assert runner.main() == 1
-    assert not report.RESULTS.exists()
+    assert not fake_run.results.exists()
     fake_run.overrides, fake_run.calls = {}, []
     assert runner.main() == 0
     assert fake_run.calls == ["store"]
-    assert list(json.loads(report.RESULTS.read_text())) == list(runner.NAMES)
+    assert list(json.loads(fake_run.results.read_text())) == list(runner.NAMES)
 
 
 def test_results_of_another_commit_are_not_reused(fake_run: FakeRun) -> None:
@@ -71,7 +72,9 @@ def test_named_benchmarks_replace_only_their_own_results(fake_run: FakeRun) -> N
     fake_run.commit, fake_run.calls = "abcdefabcd", []
     sys.argv.append("exchange")
     assert runner.main() == 0
-    commits = {name: result["environment"]["commit"] for name, result in json.loads(report.RESULTS.read_text()).items()}
+    commits = {
+        name: result["environment"]["commit"] for name, result in json.loads(fake_run.results.read_text()).items()
+    }
     assert commits == dict.fromkeys(runner.NAMES, "0123456789") | {"exchange": "abcdefabcd"}
     assert fake_run.calls == ["exchange"]
 

@@ -14,8 +14,19 @@ from typing import Any
 
 import pytest
 
-from benchmarks import detection, exchange, process_cluster, processes, spread, store
-from benchmarks.common import ROOT, print_result, read_cpu_seconds
+from benchmarks import (
+    detection,
+    digests,
+    exchange,
+    large_table,
+    process_cluster,
+    processes,
+    spread,
+    steady_changes,
+    store,
+)
+from benchmarks.common import RESULTS, ROOT, print_result, read_cpu_seconds
+from benchmarks.engines import HEARTBEATS, MODES, MONITORS, EnginePair, count_sent_bytes
 from benchmarks.members import imitate_cassandra
 from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST
 from benchmarks.states import Difference, build_snapshot
@@ -51,7 +62,7 @@ def test_memory_of_a_replicator_does_not_grow_with_the_values() -> None:
 
 def test_exchange_counts_every_round_trip_in_both_modes() -> None:
     cases = run_benchmark("exchange", "--endpoints=10", "--rounds=1", "--without-peers")["cases"]
-    for mode in exchange.MODES:
+    for mode in MODES:
         assert [case["calls"] for case in cases if case["peer"] == mode] == [1, 1, 3, 3]
     assert min(case["cpu_us"] for case in cases) > 0
 
@@ -65,10 +76,58 @@ def test_exchange_counts_every_round_trip_in_both_modes() -> None:
     ],
 )
 def test_exchange_of_a_thousand_members_stays_small(mode: str, difference: Difference, bytes_max: int) -> None:
-    pair = exchange.EnginePair(build_snapshot(1000, difference), mode)
+    pair = EnginePair(build_snapshot(1000, difference), mode)
     assert pair.is_converged() == (difference is Difference.NONE)
-    assert sum(pair.synchronize()) <= bytes_max
+    assert sum(map(len, pair.synchronize())) <= bytes_max
     assert pair.is_converged()
+
+
+def load_stored_digests() -> dict[tuple[str, int, str], dict[str, Any]]:
+    cases = json.loads(RESULTS.read_text())["digests"]["cases"]
+    return {(case["scenario"], case["members"], case["peer"]): case for case in cases}
+
+
+@pytest.mark.parametrize("title", MODES)
+@pytest.mark.parametrize("members", [100, 1000, 10_000])
+def test_different_nodes_send_no_more_than_cassandra(members: int, title: str) -> None:
+    pair = EnginePair(build_snapshot(members, Difference.ALL_VALUES), MODES[title])
+    sent_bytes = sum(map(count_sent_bytes, pair.synchronize()))
+    assert pair.is_converged()
+    assert sent_bytes <= load_stored_digests()["All members differ", members, CASSANDRA.title]["bytes"]
+
+
+def test_joining_ten_thousand_members_takes_bytes_in_proportion(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(large_table, "IDLE_SECONDS", 1)
+    small, large = (run_virtual(large_table._measure_cpu(endpoints)) for endpoints in (1000, 10_000))
+    assert large["join_mb"] <= 11.5 * small["join_mb"]
+    assert large["join_gzip_mb"] <= 1.5
+
+
+def test_digests_without_java_show_marked_records_and_draw_a_plot(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "benchmarks.digests", "--members=10,20", f"--plot={tmp_path / 'plot.svg'}"]
+    environment = os.environ | {"PATH": str(tmp_path)}
+    output = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True).stdout
+    assert len(re.findall(r"Cassandra.*recorded .*→.*\| +- \|", output)) == 4
+    assert re.search(r"(?s)IP bytes.*memberlist.*reaches all", output)
+    assert "recorded" in (tmp_path / "plot.svg").read_text()
+
+
+def test_stored_digests_are_those_of_this_code() -> None:
+    """Cassandra's recorded figures are comparable only as long as the snapshots stay the same."""
+    stored = load_stored_digests()
+    for title in MODES:
+        for case in digests.measure_gossiper(digests.list_scenarios([60, 10]), 100, title):
+            assert case["bytes"] == stored[case["scenario"], 100, title]["bytes"]
+
+
+@pytest.mark.parametrize(
+    ("title", "variant"), [(MONITORS, "monitors, quiet key"), (HEARTBEATS, "heartbeats, quiet key")]
+)
+def test_model_of_steady_changes_agrees_with_complete_members(title: str, variant: str) -> None:
+    (modelled,) = digests.measure_gossiper(digests.list_scenarios([10])[1:2], 30, title)
+    measured = run_virtual(steady_changes.measure(30, 10, variant))
+    assert modelled["bytes"] == pytest.approx(measured["bytes"], rel=0.2)
+    assert 1 < measured["median_seconds"] <= measured["max_seconds"] < 20
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
@@ -85,9 +144,9 @@ def test_store_serves_the_load_generator(tmp_path: Path) -> None:
     assert min(result["per_second"] for result in results) > 0
 
 
-def test_tree_reports_cpu_time() -> None:
-    (result,) = run_benchmark("tree", "-k", "build_tree")["cases"]
-    assert result["microseconds"] > 0
+def test_exchange_phi_and_tree_are_timed() -> None:
+    cases = run_benchmark("algorithms", "-k", "equal or phi or build_tree")["cases"]
+    assert [case["microseconds"] > 0 for case in cases] == [True] * 3
 
 
 def test_repair_streams_only_differing_rows() -> None:
@@ -170,6 +229,7 @@ def test_real_processes_distinguish_failed_from_blocked_members(
     result = processes.measure("gossiper", options, has_secret=has_secret)
     assert result["start_after_imports_seconds"] < result["start_seconds"] < math.inf
     assert min(result["idle_cpu_percent"], result["idle_packets_per_second"], *result["connections"]) > 0
+    assert result["idle_ip_bytes_per_second"] >= 40 * result["idle_packets_per_second"], "the headers of IP and TCP"
     assert result["healthy_convicted"] == 0
     assert len(list(tmp_path.glob("*/*.log"))) == 6
     if not has_secret:
@@ -195,7 +255,7 @@ def test_peer_benchmarks_are_skipped_if_tools_are_missing(
 ) -> None:
     monkeypatch.setattr("shutil.which", lambda _tool: None)
     cases = exchange.measure([10], 1, [CASSANDRA, CHITCHAT, MEMBERLIST])
-    assert {case["peer"] for case in cases} == set(exchange.MODES)
+    assert {case["peer"] for case in cases} == set(MODES)
     assert re.search(r"chitchat.*skipped.*cargo", capsys.readouterr().err)
     print_result({}, exchange.format_result(cases), as_json=False)
     assert re.search(r"Skipped: Cassandra.*chitchat.*memberlist", capsys.readouterr().out)

@@ -31,7 +31,8 @@ import org.apache.cassandra.utils.MerkleTrees;
  * Runs Cassandra's own classes on the benchmark data.
  *
  * <p>Given "STATE.json", prints the bytes and CPU time of one complete exchange (Syn, Ack, Ack2) between the two nodes of
- * the snapshot. Given "A.bin B.bin", two files with 32 bytes per row, prints the size of the Merkle tree (depth 15) that
+ * the snapshot. Given "--messages" and files with one snapshot per line, prints the messages of each exchange in Base64.
+ * Given "A.bin B.bin", two files with 32 bytes per row, prints the size of the Merkle tree (depth 15) that
  * each replica sends. This class only calls Cassandra's methods in the same order as its verb handlers and its Validator
  * do. It is in Cassandra's package because those methods are package-private.
  */
@@ -48,7 +49,8 @@ public final class Peer {
     public static void main(String[] arguments) throws Exception {
         DatabaseDescriptor.clientInitialization(true, Config::new);
         DatabaseDescriptor.setPartitionerUnsafe(Murmur3Partitioner.instance);
-        if (arguments.length == 1) measureExchange(new ObjectMapper().readTree(new File(arguments[0])));
+        if (arguments[0].equals("--messages")) printMessages(Arrays.copyOfRange(arguments, 1, arguments.length));
+        else if (arguments.length == 1) measureExchange(new ObjectMapper().readTree(new File(arguments[0])));
         else System.out.printf("{\"bytes\": %d}%n", treeBytes(Files.readAllBytes(new File(arguments[0]).toPath())));
         System.exit(0); // Cassandra's stages leave threads running.
     }
@@ -80,60 +82,50 @@ public final class Peer {
         });
     }
 
-    private static <T> T send(IVersionedSerializer<T> serializer, T message, int[] bytes) throws Exception {
+    private static <T> T send(IVersionedSerializer<T> serializer, T message, List<byte[]> sent) throws Exception {
         byte[] data;
         try (DataOutputBuffer out = new DataOutputBuffer((int) serializer.serializedSize(message, VERSION))) {
             serializer.serialize(message, out, VERSION);
             data = out.toByteArray();
         }
-        bytes[0] += data.length;
+        sent.add(data);
         try (DataInputBuffer in = new DataInputBuffer(data)) {
             return serializer.deserialize(in, VERSION);
         }
     }
 
-    private static int runExchange(Gossiper a, Gossiper b, Method makeGossipDigest) throws Exception {
-        int[] bytes = {0};
+    private static List<byte[]> runExchange(Gossiper a, Gossiper b, Method makeGossipDigest) throws Exception {
+        List<byte[]> sent = new ArrayList<>();
         List<GossipDigest> digests = new ArrayList<>();
         makeGossipDigest.invoke(a, digests);
         String partitioner = DatabaseDescriptor.getPartitionerName();
-        GossipDigestSyn syn = send(GossipDigestSyn.serializer, new GossipDigestSyn("simulation", partitioner, digests), bytes);
+        GossipDigestSyn syn = send(GossipDigestSyn.serializer, new GossipDigestSyn("simulation", partitioner, digests), sent);
 
         List<GossipDigest> requests = new ArrayList<>();
         Map<InetAddressAndPort, EndpointState> newer = new HashMap<>();
         b.examineGossiper(syn.getGossipDigests(), requests, newer);
-        GossipDigestAck ack = send(GossipDigestAck.serializer, new GossipDigestAck(requests, newer), bytes);
+        GossipDigestAck ack = send(GossipDigestAck.serializer, new GossipDigestAck(requests, newer), sent);
 
         a.notifyFailureDetector(ack.getEndpointStateMap());
         a.applyStateLocally(ack.getEndpointStateMap());
         Map<InetAddressAndPort, EndpointState> requested = new HashMap<>();
         for (GossipDigest digest : ack.getGossipDigestList())
             requested.put(digest.getEndpoint(), a.getStateForVersionBiggerThan(digest.getEndpoint(), digest.getMaxVersion()));
-        GossipDigestAck2 ack2 = send(GossipDigestAck2.serializer, new GossipDigestAck2(requested), bytes);
+        GossipDigestAck2 ack2 = send(GossipDigestAck2.serializer, new GossipDigestAck2(requested), sent);
 
         b.notifyFailureDetector(ack2.epStateMap);
         b.applyStateLocally(ack2.epStateMap);
-        return bytes[0];
+        return sent;
     }
 
-    private static void measureExchange(JsonNode input) throws Exception {
-        Method makeGossipDigest = Gossiper.class.getDeclaredMethod("makeGossipDigest", List.class);
-        makeGossipDigest.setAccessible(true);
-        var viewA = parseStates(input.get("a").get("view"));
-        var viewB = parseStates(input.get("b").get("view"));
-        Gossiper a = new Gossiper(false), b = new Gossiper(false);
-        int warmUps = Math.min(WARM_UPS_MAX, WARM_UP_DIGESTS / viewA.size());
-        int exchanges = Math.min(EXCHANGES_MAX, warmUps / 10 + 1);
-        long[] cpuTimes = new long[exchanges];
-        int bytes = 0;
-        for (int number = -warmUps; number < exchanges; number++) {
-            reset(a, viewA);
-            reset(b, viewB);
-            long start = THREADS.getCurrentThreadCpuTime();
-            bytes = runExchange(a, b, makeGossipDigest);
-            if (number >= 0) cpuTimes[number] = THREADS.getCurrentThreadCpuTime() - start;
-        }
-        for (InetAddressAndPort endpoint : viewA.keySet()) {
+    private static Method findMakeGossipDigest() throws Exception {
+        Method method = Gossiper.class.getDeclaredMethod("makeGossipDigest", List.class);
+        method.setAccessible(true);
+        return method;
+    }
+
+    private static void checkAgreement(Gossiper a, Gossiper b) {
+        for (InetAddressAndPort endpoint : a.endpointStateMap.keySet()) {
             EndpointState stateA = a.endpointStateMap.get(endpoint), stateB = b.endpointStateMap.get(endpoint);
             if (stateA.getHeartBeatState().getHeartBeatVersion() != stateB.getHeartBeatState().getHeartBeatVersion()
                     || !stateA.getApplicationState(ApplicationState.LOAD).value
@@ -142,7 +134,45 @@ public final class Peer {
                 System.exit(1);
             }
         }
+    }
+
+    private static void printMessages(String[] paths) throws Exception {
+        ObjectMapper mapper = new ObjectMapper();
+        Gossiper a = new Gossiper(false), b = new Gossiper(false);
+        List<List<List<byte[]>>> files = new ArrayList<>();
+        for (String path : paths) {
+            List<List<byte[]>> exchanges = new ArrayList<>();
+            for (String line : Files.readAllLines(new File(path).toPath())) {
+                JsonNode input = mapper.readTree(line);
+                reset(a, parseStates(input.get("a").get("view")));
+                reset(b, parseStates(input.get("b").get("view")));
+                exchanges.add(runExchange(a, b, findMakeGossipDigest()));
+                checkAgreement(a, b);
+            }
+            files.add(exchanges);
+        }
+        System.out.println(mapper.writeValueAsString(Map.of("messages", files)));
+    }
+
+    private static void measureExchange(JsonNode input) throws Exception {
+        Method makeGossipDigest = findMakeGossipDigest();
+        var viewA = parseStates(input.get("a").get("view"));
+        var viewB = parseStates(input.get("b").get("view"));
+        Gossiper a = new Gossiper(false), b = new Gossiper(false);
+        int warmUps = Math.min(WARM_UPS_MAX, WARM_UP_DIGESTS / viewA.size());
+        int exchanges = Math.min(EXCHANGES_MAX, warmUps / 10 + 1);
+        long[] cpuTimes = new long[exchanges];
+        List<byte[]> sent = List.of();
+        for (int number = -warmUps; number < exchanges; number++) {
+            reset(a, viewA);
+            reset(b, viewB);
+            long start = THREADS.getCurrentThreadCpuTime();
+            sent = runExchange(a, b, makeGossipDigest);
+            if (number >= 0) cpuTimes[number] = THREADS.getCurrentThreadCpuTime() - start;
+        }
+        checkAgreement(a, b);
         Arrays.sort(cpuTimes);
+        int bytes = sent.stream().mapToInt(message -> message.length).sum();
         System.out.printf("{\"bytes\": %d, \"cpu_us\": %.1f}%n", bytes, cpuTimes[exchanges / 2] / 1e3);
     }
 
