@@ -14,6 +14,8 @@ class PhiAccrualFailureDetector:
     """A thread-safe failure detector that rates one peer's silence against its last 1,000 heartbeat intervals.
 
     It assumes normally distributed intervals (Hayashibara et al., 2004), as the monitors of a cluster do.
+    Akka approximates that distribution, and Cassandra uses an exponential one, so their values of phi differ. Unlike in
+    Akka, a peer that never sends a heartbeat becomes unavailable.
 
     Args:
         interval_seconds: The expected time between heartbeats. A gap of more than twice this time is an outage, which

@@ -337,7 +337,8 @@ class AsyncGossiper(GossiperBase):
             interval_seconds: The length of a period, from one gossip interval to 366 days. Periods are aligned to the
                 Unix epoch.
             cron: A cron expression with five fields, instead of an interval.
-            timezone: The time zone of ``cron``, such as "Europe/Paris". Default: UTC.
+            timezone: The time zone of ``cron``, such as "Europe/Paris". Default: UTC. If daylight saving time skips the
+                time of a daily job, it runs right after the change. If that time comes twice, it runs once.
             timeout_seconds: The time after which an attempt is cancelled and has failed. Default: none.
             retries: How often a failed run is retried within its period. The delays grow from 10 seconds to an hour,
                 so the default covers almost five hours. An orderly stop uses up no retry. The third crash of a period
@@ -542,6 +543,7 @@ class AsyncGossiper(GossiperBase):
 
         Keys that start with a lowercase letter are reserved for the application. It may also publish uppercase keys
         that the gossiper does not manage, such as ``LOAD``. All of its keys and values together may have 16 KiB.
+        A lowercase key continues with letters, digits or ``._:/-``.
 
         The update is atomic: peers see either all of the values or none of them. After 15 calls in one gossip interval,
         further calls wait for the next interval and are merged.
@@ -846,7 +848,8 @@ class Gossiper(GossiperBase):
             interval_seconds: The length of a period, from one gossip interval to 366 days. Periods are aligned to the
                 Unix epoch.
             cron: A cron expression with five fields, instead of an interval.
-            timezone: The time zone of ``cron``, such as "Europe/Paris". Default: UTC.
+            timezone: The time zone of ``cron``, such as "Europe/Paris". Default: UTC. If daylight saving time skips the
+                time of a daily job, it runs right after the change. If that time comes twice, it runs once.
             timeout_seconds: The time after which an attempt has failed. This member then does not lead the role until
                 the function has returned. Default: none.
             retries: How often a failed run is retried within its period. The delays grow from 10 seconds to an hour,

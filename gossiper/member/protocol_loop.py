@@ -1,8 +1,8 @@
 """The dedicated thread and event loop on which the protocol runs.
 
 The application can block its own event loop, compute for minutes or exhaust its thread pool without affecting gossip.
-The protocol thread waits for no lock that the application's threads take, and calls none of its log handlers. The
-typical causes of a stall are listed in ``docs/in-a-web-service.md``.
+The protocol thread waits for no lock that the application's threads take, and calls none of its log handlers. It can
+still be stalled by a C call that holds the GIL, a long garbage collection, many busy threads, swapping or a CPU limit.
 
 The loop is a standard asyncio loop even if the application uses uvloop, and all members in a process share it. It is
 never closed, because gRPC keeps scheduling callbacks on every loop that it has been used with.
