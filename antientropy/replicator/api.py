@@ -190,6 +190,10 @@ class Replicator(_ReplicatorBase[Gossiper]):
     deletion. The highest version wins. As in Cassandra, each repair builds Merkle trees from a scan of every replica,
     and sends only the rows that differ. The gossiper starts and stops the replicator.
 
+    A version is an ``int`` from 0 to 2**64 - 1. A replica is skipped if ``scan`` takes two minutes for a row, or
+    ``merge`` for a call. Automatic repairs are at least 30 seconds apart, and one that does not complete is logged and
+    repeated. ``nodetool repair_admin schedule`` cannot show or pause them.
+
     Args:
         gossiper: A gossiper that has not been started.
         keyspace: The name of the data, of up to 64 letters, digits and ``._-``.

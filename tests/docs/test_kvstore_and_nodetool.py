@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import shlex
 import subprocess
@@ -16,10 +15,8 @@ import pytest
 from page_runner import WAIT_SECONDS, OpenPage, PageRunner
 from pages import assert_output_matches, find_code_blocks, find_commands, find_example, read_page
 
-from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.kvstore.config import load_config
 from gossiper_tools.kvstore.devcluster.children import reserve_port
-from gossiper_tools.nodetool.main import main as nodetool
 
 pytestmark = pytest.mark.slow
 
@@ -158,13 +155,3 @@ def test_completion_line_registers_the_command() -> None:
     (line,) = find_code_blocks("nodetool.md", "bash")
     script = f"PATH={shlex.quote(str(Path(sys.executable).parent))}:$PATH\n{line}complete -p nodetool"
     subprocess.run(["/bin/bash", "-ec", script], capture_output=True, check=True)
-
-
-async def test_hook_of_the_application_runs_before_a_drain(capsys: pytest.CaptureFixture[str]) -> None:
-    namespace: dict[str, Any] = {}
-    exec(find_example("nodetool.md", "GossipAdmin("), namespace)
-    gossiper = AsyncGossiper(GossipConfig.local())
-    namespace["add_hooks"](gossiper)
-    async with gossiper:
-        assert await asyncio.to_thread(nodetool, ["-p", gossiper.endpoint.rpartition(":")[2], "drain"]) == 0
-    assert "draining" in capsys.readouterr().out

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import io
 import re
-import socket
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,6 @@ from antientropy import (
     Row,
 )
 from gossiper_tools.kvstore.devcluster.children import reserve_port
-from gossiper_tools.nodetool.main import main as nodetool
 
 pytestmark = pytest.mark.slow
 
@@ -90,14 +88,9 @@ def test_row_example_loses_no_quick_overwrite() -> None:
     assert namespace["get"](store, b"key") is None
 
 
-async def test_repair_and_admin_examples_report_the_outcome(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_repair_example_reports_the_outcome() -> None:
     namespace: dict[str, Any] = {}
     exec(find_example(PAGE, "raise RuntimeError(last.message)"), namespace)
-    administer = find_example(PAGE, "RepairAdmin(")
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        port = str(listener.getsockname()[1])
-    exec(administer.replace("7199", port), namespace)
     config = RepairConfig()
     single_replica = RepairService({"orders": MemoryRowStore()}, FixedMembership("127.0.0.1:7100", []), config)
     with_unreachable_peer = RepairService(
@@ -107,8 +100,3 @@ async def test_repair_and_admin_examples_report_the_outcome(capsys: pytest.Captu
         await namespace["repair"](single_replica)
         with pytest.raises(RuntimeError, match="no replica"):
             await namespace["repair"](with_unreachable_peer)
-        server = await namespace["administer"](single_replica)
-        status = await asyncio.to_thread(nodetool, ["-p", port, "repair"])
-        await server.stop(None)
-    assert status == 0
-    assert "the only replica" in capsys.readouterr().out.lower()

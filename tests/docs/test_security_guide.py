@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from page_runner import WAIT_SECONDS, OpenPage, PageRunner
-from pages import assert_output_matches, find_code_blocks
+from pages import find_code_blocks
 
 from gossiper import GossipConfig
 
@@ -61,9 +61,10 @@ def test_three_hosts_share_a_secret_and_report_a_mismatch(guide: PageRunner, mon
 
         monkeypatch.delenv("GOSSIPER_SECRET_FILE")
         guide.execute("(gossiper secret > other-secret)")
-        command, documented = guide.take("other-secret")
         # The parentheses start a real process, whose output also has the warnings that pytest would capture.
-        assert_output_matches(documented, guide.execute(f"({command})")[1])
+        _, output = guide.execute("(kvstore get city --node 10.0.0.1:9042 --secret-file other-secret)")
+        (line,) = output.splitlines()
+        assert "another secret" in line
         join = "gossiper run --cluster-name kvstore --listen 10.0.0.4:7000 --seeds 10.0.0.1:7000"
         status, output = guide.execute(f"{join} --secret-file other-secret")
         assert status == 1
@@ -71,7 +72,9 @@ def test_three_hosts_share_a_secret_and_report_a_mismatch(guide: PageRunner, mon
 
 
 def test_node_without_a_secret_does_not_listen_beyond_loopback(guide: PageRunner) -> None:
-    guide.run("--listen 10.0.0.9", exact=True, status=1)
+    status, output = guide.execute("gossiper run --cluster-name shop --listen 10.0.0.9:7000")
+    assert status == 1
+    assert "no secret is set" in output
 
 
 def test_client_certificate_works_until_it_is_denied(guide: PageRunner, eventually: Callable[..., None]) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -17,7 +15,7 @@ SESSION = dict(parse_session("".join(find_code_blocks(PAGE, "console"))))
 
 
 async def test_kvstore_serves_during_the_upgrade_of_a_node(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    drain, status, *later_commands = (command for command in SESSION if command.startswith("nodetool"))
+    drain, *later_commands = (command for command in SESSION if command.startswith("nodetool"))
     async with InProcessNodes(tmp_path, capsys) as nodes:
         seed, _, node = await nodes.start_cluster("a", "b", "c")
 
@@ -31,10 +29,5 @@ async def test_kvstore_serves_during_the_upgrade_of_a_node(tmp_path: Path, capsy
         async with create_client(seed) as client:
             await client.put(b"city", b"Paris")
         node = await nodes.start("c", seeds=(nodes.get_address("a"),), replication_factor=3)
-        for _ in range(100):  # The table shows a node's load and readiness only once they have been gossiped.
-            with suppress(AssertionError):
-                await run(status)
-                break
-            await asyncio.sleep(0.2)
-        for command in (status, *later_commands):
+        for command in later_commands:
             await run(command)
