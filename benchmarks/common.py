@@ -72,6 +72,11 @@ def format_bytes(count: float) -> str:
     return f"{count / divisor:.3g} {unit}"
 
 
+def format_compression(size_bytes: float, gzip_bytes: float) -> str:
+    """Return a size before and after compression."""
+    return f"{format_bytes(size_bytes)} → {format_bytes(gzip_bytes)}"
+
+
 def _format_cell(value: object) -> str:
     if isinstance(value, float):
         return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"

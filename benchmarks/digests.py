@@ -23,7 +23,7 @@ from benchmarks.common import (
     RESULTS,
     Json,
     create_parser,
-    format_bytes,
+    format_compression,
     format_table,
     log_progress,
     parse_numbers,
@@ -164,7 +164,7 @@ def format_result(result: Json) -> str:
     cells: dict[str, dict[str, dict[int, str]]] = {}
     for case in result["cases"]:
         row = cells.setdefault(f"{case['scenario']} ({case['unit']})", {}).setdefault(case["peer"], {})
-        row[case["members"]] = f"{format_bytes(case['bytes'])} → {format_bytes(case['gzip_bytes'])}"
+        row[case["members"]] = format_compression(case["bytes"], case["gzip_bytes"])
     parts = []
     for title, rows in cells.items():
         lines = [[peer, *(row.get(size, "-") for size in sizes)] for peer, row in rows.items()]

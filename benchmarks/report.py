@@ -10,17 +10,19 @@ from __future__ import annotations
 import json
 import re
 import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, TypeVar
 
-from benchmarks.common import RESULTS, ROOT, Json, format_bytes, format_environment
+from benchmarks.common import RESULTS, ROOT, Json, format_bytes, format_compression, format_environment
 from benchmarks.engines import MONITORS
 from benchmarks.plots import Series, draw_digests, draw_plot, group_by_peer
 from benchmarks.states import Difference
 
 DOCUMENTS: Final = (ROOT / "docs" / "measured.md", ROOT / "README.md")
 PLOTS: Final = ROOT / "docs" / "plots"
+
+_V = TypeVar("_V", float, tuple[float, float])
 
 
 def collect_idle_cpu(result: Json) -> Series:
@@ -36,73 +38,68 @@ def collect_idle_cpu(result: Json) -> Series:
     }
 
 
+def _format_row(
+    title: str,
+    values: dict[str, _V],
+    rivals: tuple[str, ...],
+    format_value: Callable[[_V], str],
+    choose_best: Callable[[Iterable[_V]], _V],
+) -> str:
+    """Return a row of the README's table, in which the best figure is bold. ``values`` are by library."""
+    figures = {"gossiper": values["gossiper"]}
+    for rival in rivals:
+        (figures[rival],) = (value for name, value in values.items() if name.startswith(rival))
+    best = choose_best(figures.values())
+    cells = {name: f"**{format_value(x)}**" if x == best else format_value(x) for name, x in figures.items()}
+    return f"| {title} | {cells['gossiper']} | {', '.join(f'{name} {cells[name]}' for name in rivals)} |"
+
+
+def _format_digest_row(title: str, cases: list[Json], scenario: str) -> str:
+    """Return the row for 1,000 members in ``scenario``. The smaller size after gzip is the best."""
+    values = {
+        case["peer"].replace(MONITORS, "gossiper"): (case["gzip_bytes"], case["bytes"])
+        for case in cases
+        if (case["scenario"], case["members"]) == (scenario, 1000)
+    }
+    return _format_row(title, values, ("Cassandra",), lambda sizes: format_compression(sizes[1], sizes[0]), min)
+
+
 def build_summary(results: Json) -> str:
-    """Return the table of the README, in which the best figure of each row is bold."""
-    peers, members = results["peers"], results["processes"]["members"]
-
-    def select(series: Series, size: int) -> dict[str, float]:
-        return {title: values[size] for title, values in series.items()}
-
-    def select_digests(scenario: str) -> dict[str, tuple[float, float]]:
-        cases = [
-            case for case in results["digests"]["cases"] if (case["scenario"], case["members"]) == (scenario, 1000)
-        ]
-        return {case["peer"].replace(MONITORS, "gossiper"): (case["gzip_bytes"], case["bytes"]) for case in cases}
-
-    def format_digests(sizes: tuple[float, float]) -> str:
-        return f"{format_bytes(sizes[0])} ({format_bytes(sizes[1])})"
-
-    exchange_cpu = {
+    """Return the table of the README."""
+    digests, members = results["digests"]["cases"], results["processes"]["members"]
+    exchange_ms = {
         case["peer"].replace(MONITORS, "gossiper"): case["cpu_us"] / 1000
         for case in results["exchange"]["cases"]
         if (case["difference"], case["endpoints"]) == (Difference.ALL_VALUES, 1000)
     }
     ip_bytes = {member["title"]: member["idle_ip_bytes_per_second"] for member in members}
-    # With fewer differences, chance can decide whether gossiper or riblt needs fewer bytes.
-    differences = select(group_by_peer(peers["differences"], "differences", "bytes"), 1000)
-    detection = {member["title"]: statistics.median(member["kill_seconds"]) for member in members}
     idle_cpu = {member["title"]: member["idle_cpu_percent"] for member in members}
+    detection = {member["title"]: statistics.median(member["kill_seconds"]) for member in members}
+    # With fewer differences, chance can decide whether gossiper or riblt needs fewer bytes.
+    differences = {
+        case["peer"]: case["bytes"] for case in results["peers"]["differences"] if case["differences"] == 1000
+    }
     puts = {
         case["cluster"].replace("kvstore", "gossiper"): case["per_second"]
         for case in results["store"]["results"]
         if case["what"] == "puts" and case["clients"] > 1
     }
-    cassandra, swim = ("Cassandra",), ("memberlist", "kinship")
-    rows: list[tuple[str, dict[str, Any], tuple[str, ...], Callable[[Any], str], Callable[..., Any]]] = [
-        ("Gossip per member and second, idle \\*", select_digests("Idle"), cassandra, format_digests, min),
-        *(
-            (
-                f"The same if each member changes a value every {period} s \\*",
-                select_digests(f"A change every {period} s"),
-                cassandra,
-                format_digests,
-                min,
-            )
-            for period in (60, 10)
+    swim = ("memberlist", "kinship")
+    rows = [
+        _format_digest_row("Gossip per member and second among 1,000 idle members ¹", digests, "Idle"),
+        _format_digest_row("The same if each changes a value every 60 s ¹", digests, "A change every 60 s"),
+        _format_digest_row("The same if each changes a value every 10 s ¹", digests, "A change every 10 s"),
+        _format_digest_row("Two nodes that differ in all 1,000 members", digests, "All members differ"),
+        _format_row("CPU time of that exchange", exchange_ms, ("Cassandra",), "{:.1f} ms".format, min),
+        _format_row("IP traffic per second of an idle process, one of 100 ²", ip_bytes, swim, format_bytes, min),
+        _format_row("CPU use of that process ²", idle_cpu, swim, "{:.2f} %".format, min),
+        _format_row("All 100 processes detect a `kill -9`", detection, swim, "{:.1f} s".format, min),
+        _format_row(
+            "Finding 1,000 changed rows in a million ²", differences, ("Cassandra", "riblt"), format_bytes, min
         ),
-        (
-            "Two nodes that differ in all 1,000 members",
-            select_digests("All members differ"),
-            cassandra,
-            format_digests,
-            min,
-        ),
-        ("CPU time of that exchange", exchange_cpu, cassandra, "{:.1f} ms".format, min),
-        ("IP traffic per second of an idle member, one of 100", ip_bytes, ("memberlist",), format_bytes, min),
-        ("All 100 members detect a `kill -9`", detection, swim, "{:.1f} s".format, min),
-        ("CPU use of an idle member, one of 100 †", idle_cpu, swim, "{:.2f} %".format, min),
-        ("Finding 1,000 changed rows in a million †", differences, ("Cassandra", "riblt"), format_bytes, min),
-        ("Writes per second in the example store, 32 clients †", puts, ("etcd",), "{:,.0f}".format, max),
+        _format_row("Writes per second in `kvstore`, 32 clients ²", puts, ("etcd",), "{:,.0f}".format, max),
     ]
-    lines = ["| | gossiper | Others |", "| --- | ---: | --- |"]
-    for title, values, rivals, format_value, choose_best in rows:
-        figures = {"gossiper": values["gossiper"]}
-        for rival in rivals:
-            (figures[rival],) = (value for name, value in values.items() if name.startswith(rival))
-        best = choose_best(figures.values())
-        cells = {name: f"**{format_value(x)}**" if x == best else format_value(x) for name, x in figures.items()}
-        lines.append(f"| {title} | {cells['gossiper']} | {', '.join(f'{name} {cells[name]}' for name in rivals)} |")
-    return "\n".join(lines)
+    return "\n".join(["| | gossiper | Others |", "| --- | ---: | --- |", *rows])
 
 
 def build_sections(results: Json) -> dict[str, str]:

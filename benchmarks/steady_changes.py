@@ -20,7 +20,7 @@ from typing import Any, Final
 from benchmarks.common import (
     Json,
     create_parser,
-    format_bytes,
+    format_compression,
     format_table,
     log_progress,
     parse_numbers,
@@ -122,7 +122,7 @@ def main() -> None:
         log_progress(f"{options.nodes} nodes, {title}")
         case = run(measure(options.nodes, period, variant))
         cases.append({"change_seconds": period, "variant": variant} | case)
-        traffic = f"{format_bytes(case['bytes'])} → {format_bytes(case['gzip_bytes'])}"
+        traffic = format_compression(case["bytes"], case["gzip_bytes"])
         rows.append([title, traffic, f"{case['median_seconds']:.1f} / {case['max_seconds']:.1f}"])
     header = [f"{options.nodes:,} members", "per member and second", "reaches all: median / max, s"]
     print_result({"nodes": options.nodes, "cases": cases}, format_table(header, rows), as_json=options.json)

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 from example_programs import Programs
 from page_runner import OpenPage, wait_for_output
-from pages import ROOT, assert_output_matches, find_files, find_sessions
+from pages import ROOT, assert_output_matches, find_example, find_files, find_sessions
 
 pytestmark = pytest.mark.slow
 
@@ -26,34 +26,44 @@ README_PATH = "../README.md"
 Eventually = Callable[..., None]
 
 
-def test_second_member_sees_the_first_come_and_go(tmp_path: Path, eventually: Eventually) -> None:
-    path = tmp_path / "member.py"
-    path.write_text(find_files(README_PATH)["member.py"])
+def test_toy_store_is_repaired_as_shown(tmp_path: Path) -> None:
+    example = ROOT / "examples" / "toy_store.py"
+    assert find_example(README_PATH, "Replicator(") in example.read_text()
+    with ExitStack() as exit_stack:
+        first, second = (
+            exit_stack.enter_context(
+                subprocess.Popen([sys.executable, example], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+            )
+            for _ in range(2)
+        )
+
+        def type_in(process: subprocess.Popen[bytes], lines: bytes) -> bytes:
+            assert process.stdin is not None
+            assert process.stdout is not None
+            process.stdin.write(lines)
+            return process.stdout.readline()
+
+        assert type_in(second, b"get city\n") == b"None\n"
+        assert type_in(first, b"put city Paris\nget city\n") == b"Paris\n"
+        nodetool = [sys.executable, "-m", "gossiper_tools.nodetool", "--cluster", "toy"]
+        subprocess.run([*nodetool, "status", "--wait-alive", "2"], capture_output=True, check=True)
+        output = subprocess.check_output([*nodetool, "repair"], stderr=subprocess.STDOUT, text=True)
+        assert_output_matches(dict(find_sessions(README_PATH))["nodetool --cluster toy repair"], output)
+        assert type_in(second, b"get city\n") == b"Paris\n"
+
+
+def test_second_member_takes_over_the_job_and_the_map(tmp_path: Path, eventually: Eventually) -> None:
+    path = tmp_path / "shop.py"
+    path.write_text(find_files(README_PATH)["shop.py"].replace("interval_seconds=5", "interval_seconds=2"))
     with ExitStack() as exit_stack:
         programs = Programs(tmp_path, exit_stack)
         first = programs.start("first", "-u", str(path))
+        eventually(lambda: "was for 2" in first.log, "the first member has written to the map")
         second = programs.start("second", "-u", str(path))
-        eventually(lambda: "is up" in first.log and "is up" in second.log, "the members know each other")
+        eventually(lambda: "report" in first.log.partition("is up")[2] and "is up" in second.log, "both are members")
         first.process.send_signal(signal.SIGINT)
         assert first.process.wait(60) == 0, "Ctrl-C must stop the program without a traceback"
-        wait_for_output(dict(find_sessions(README_PATH))["python member.py"], lambda: second.log)
-
-
-def test_job_continues_on_the_second_member(open_page: OpenPage, eventually: Eventually) -> None:
-    readme = open_page(README_PATH)
-    command, documented = readme.take("job.py")
-    readme.files["job.py"] = readme.files["job.py"].replace("interval_seconds=5", "interval_seconds=1")
-    first = readme.start(command)
-    eventually(lambda: "report" in first.output, "the first member runs the job")
-    second = readme.start(command)
-    first.stop()
-    wait_for_output(documented, lambda: second.output)
-
-
-def test_flag_survives_a_restart(open_page: OpenPage) -> None:
-    readme = open_page(README_PATH)
-    readme.run("flags.py", exact=True)
-    readme.run("flags.py", exact=True)
+        wait_for_output(dict(find_sessions(README_PATH))["python shop.py"], lambda: second.log)
 
 
 def test_report_moves_to_the_second_member(open_page: OpenPage) -> None:
@@ -113,12 +123,12 @@ def test_killed_node_is_explained_and_repaired(
     cluster.stdin.write(b"start node3\n")
     guide.run("--consistency local", exact=True, status=1, retry=True)
     assert "node3 is starting" in terminal.read_text(), "a repair right after the confirmation would skip the node"
-    wait_for_output(all_up, lambda: guide.execute(status_command)[1])
+    readme = open_page(README_PATH)
+    assert guide.execute(readme.take("--wait-alive")[0])[0] == 0
     repair_output = guide.run("nodetool repair")
     assert re.search(r"Rows streamed +: 1\n", repair_output)
     guide.run("--consistency local", exact=True)
 
     # The README shows two of the same steps.
-    readme = open_page(README_PATH)
     assert_output_matches(readme.take("kvstore put")[1], put_output)
     assert_output_matches(readme.take("nodetool repair")[1], repair_output)
