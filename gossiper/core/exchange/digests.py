@@ -249,14 +249,19 @@ class DigestExchange:
         """Return the states of as many (member, from_version) pairs as fit into one message, and the other members."""
         states = take_states(member.build_state(version) for member, version in to_send)
         if len(states) < len(to_send):
-            # Finish one bucket after the other, so that the next SYN can omit them. In any fixed order, states that
-            # keep changing or that the peer keeps rejecting would starve those behind them.
-            ranks = self._rng.sample(range(BUCKETS_MAX), BUCKETS_MAX)
-            to_send = self._rng.sample(to_send, len(to_send))
-            to_send.sort(key=lambda pair: ranks[pair[0].address_hash % BUCKETS_MAX])
+            to_send = self._shuffle_by_bucket(to_send)
             states = take_states(member.build_state(version) for member, version in to_send)
         unsent = [member for member, _ in to_send[len(states) :]]
         return tuple(sorted(states, key=attrgetter("endpoint"))), unsent  # Sorted addresses compress better.
+
+    def _shuffle_by_bucket(self, to_send: list[tuple[Member, int]]) -> list[tuple[Member, int]]:
+        """Return the pairs in a random order in which each bucket is contiguous, so that a message finishes buckets.
+
+        In any fixed order, states that keep changing or that the peer keeps rejecting would starve those behind them.
+        """
+        ranks = self._rng.sample(range(BUCKETS_MAX), BUCKETS_MAX)
+        shuffled = self._rng.sample(to_send, len(to_send))
+        return sorted(shuffled, key=lambda pair: ranks[pair[0].address_hash % BUCKETS_MAX])
 
     # -- the initiator -----------------------------------------------------------------------------------------------
 
@@ -282,9 +287,8 @@ class DigestExchange:
             return [_COUNT_EQUAL], False
         effects = [*self._send_requested_states(ack), _COUNT_DIFFERENT]
         remaining = list_remaining_buckets(syn, ack)
-        # One page per round would take minutes in a large cluster. Deferred states could congest a slow link, and would
-        # be requested forever if this node rejects them.
-        if remaining.indexes and (not ack.deferred or (updated_count and was_fast)):
+        # One page per round would take minutes in a large cluster. However, full pages could congest a slow link.
+        if remaining.indexes and has_progressed(syn, remaining, updated_count) and (was_fast or not ack.deferred):
             effects.append(Send(endpoint, self.build_syn(remaining)))
         return effects, bool(ack.requests or remaining.indexes)
 
@@ -324,6 +328,11 @@ class DigestExchange:
 def list_remaining_buckets(syn: GossipDigestSyn, ack: GossipDigestAck) -> Buckets:
     """Return the buckets whose states may still be missing after ``ack``. The exchange is complete without any."""
     return Buckets(BUCKETS_MAX, tuple(sorted({*syn.postponed, *ack.deferred})))
+
+
+def has_progressed(syn: GossipDigestSyn, remaining: Buckets, updated_count: int) -> bool:
+    """Return True if a page has updated a state or finished a bucket. Without that, pages could repeat forever."""
+    return updated_count > 0 or len(remaining.indexes) < len(syn.buckets.list_finest_indexes()) + len(syn.postponed)
 
 
 def _list_buckets(members: list[Member]) -> tuple[int, ...]:

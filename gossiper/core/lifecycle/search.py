@@ -13,7 +13,7 @@ from collections import deque
 from dataclasses import replace
 from typing import Final
 
-from gossiper.core.exchange.digests import DigestExchange, list_remaining_buckets
+from gossiper.core.exchange.digests import DigestExchange, has_progressed, list_remaining_buckets
 from gossiper.core.exchange.peer_checks import check_peer, find_reply_failure
 from gossiper.core.lifecycle.clocks import PeerClocks
 from gossiper.core.lifecycle.phases import ALONE_INTERVALS
@@ -199,7 +199,7 @@ class Search:
         remaining = list_remaining_buckets(syn, ack)
         if not remaining.indexes:
             self.has_view = True
-        elif new_count or not ack.deferred:  # States that this node rejects would be sent again without end.
+        elif has_progressed(syn, remaining, new_count):
             self._progressed_at = now
             self.progress_count += 1
             if self._source is None and not self.has_view:

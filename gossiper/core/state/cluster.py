@@ -329,6 +329,10 @@ class ClusterState:
         self.apply_heartbeat(member, state.heartbeat, sender)
         if state.states_version <= member.states_version and state.gc_version <= member.gc_version:
             return False
+        # The heartbeat was rejected, as it is if only a false interval makes it plausible. No message can express a
+        # version that is later than the heartbeat.
+        if state.latest_tick > member.heartbeat:
+            return False
         merged_values, version = merge_values(member.values, member.states_version, state)
         gc_version = max(member.gc_version, state.gc_version)
         # The owner has purged these tombstones, but they are needed until all up to there is known (invariant 4).

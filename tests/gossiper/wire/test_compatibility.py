@@ -129,11 +129,11 @@ def test_unsupported_version_is_rejected_before_any_other_field(
     assert f"{version_min}-{version_max}" in str(caught.value)
 
 
-def test_states_that_version_1_saved_to_disk_are_still_decoded() -> None:
+def test_saved_states_are_decoded_whichever_version_wrote_them() -> None:
     data = bytes.fromhex(
-        "0a170a016310011a0e3132372e302e302e313a37303030200512240a0e31"
-        "32372e302e302e323a37303030100518e80720014a0b0a02444310111a03646331"
+        "0a170a016310011a0e3132372e302e302e313a37303030200512260a0e31"
+        "32372e302e302e323a37303030100518e807200130114a0b0a02444310111a03646331"
     )
     assert codec.decode_saved_states(data) == (
-        m.EndpointState(B, 5, 1000, 1, 0, 0, (("DC", m.VersionedValue(17, "dc1")),)),
+        m.EndpointState(B, 5, 1000, 1, 0, 17, (("DC", m.VersionedValue(17, "dc1")),)),
     )

@@ -256,10 +256,22 @@ def test_requested_states_that_do_not_fit_are_counted() -> None:
     assert Count("gossiper_states_deferred_total", "", 2) in node.receive_ack(ALL_BUCKETS, requests=requests)[0]
 
 
-@pytest.mark.parametrize("obstacle", [None, "complete", "no update", "slow"])
-def test_deferred_states_are_fetched_immediately_after_a_fast_update(obstacle: str | None) -> None:
-    node, deferred = Node(), () if obstacle == "complete" else (3, 7)
-    states = (replace(node.export(A), endpoint=A if obstacle == "no update" else B),)
-    result = node.receive_ack(ALL_BUCKETS, was_fast=obstacle != "slow", states=states, deferred=deferred)
-    following = [] if obstacle else [Send(A, node.exchange.build_syn(Buckets(BUCKETS_MAX, deferred)))]
+@pytest.mark.parametrize(
+    ("deferred", "is_update", "was_fast", "continues"),
+    [
+        ((3, 7), True, True, True),
+        ((3,), False, True, True),
+        ((3, 7), False, True, False),
+        ((1, 2), False, True, False),
+        ((3,), True, False, False),
+        ((), True, True, False),
+    ],
+)
+def test_deferred_states_are_fetched_immediately_after_fast_progress(
+    deferred: tuple[int, ...], is_update: bool, was_fast: bool, continues: bool
+) -> None:
+    node = Node()
+    states = (replace(node.export(A), endpoint=B if is_update else A),)
+    result = node.receive_ack(Buckets(BUCKETS_MAX, (3, 7)), was_fast=was_fast, states=states, deferred=deferred)
+    following = [Send(A, node.exchange.build_syn(Buckets(BUCKETS_MAX, deferred)))] if continues else []
     assert result == ([DIFFERENT, *following], bool(deferred))

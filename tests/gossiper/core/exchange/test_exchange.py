@@ -33,11 +33,11 @@ from gossiper.core.model.messages import (
     HeartbeatColumn,
     Request,
 )
-from gossiper.core.model.versions import Now
+from gossiper.core.model.versions import Now, version_of
 from gossiper.core.state.quarantine import SavedPeer
 from gossiper.core.state.table import EndpointTable
 from gossiper.engine import GossipEngine
-from gossiper.limits import INTEGER_MAX
+from gossiper.limits import INTEGER_MAX, INTERVAL_MS_MIN
 from gossiper.wire import codec
 
 MODES: Final = pytest.mark.parametrize("mode", ["monitors", "heartbeats"])
@@ -331,6 +331,16 @@ def test_hostile_digests_change_nothing_and_get_valid_replies(
     assert get_heartbeats(second) == [HEARTBEAT] * len(PEERS)
 
 
+@MODES
+def test_values_are_rejected_with_a_heartbeat_that_only_another_interval_makes_plausible(mode: str) -> None:
+    first, second = create_pair(mode, [build_delta(B)])
+    forged = build_delta(B, {"key": "forged"}, version_of(10**6, 0), heartbeat=10**6, interval_ms=INTERVAL_MS_MIN)
+    first.handle(RequestReceived(GossipDigestAck2(second.state.sender, (forged,))), START)
+    run_exchange(first, second, DigestExchange(first.state, first.detection, Random(1)).build_syn(ALL_BUCKETS))
+    assert describe(first) == describe(second)
+    assert "forged" not in str(describe(first))
+
+
 def test_false_bucket_checksums_cannot_keep_an_exchange_going() -> None:
     first, second = create_pair("monitors", map(build_delta, PEERS))
     ack = GossipDigestAck(second.state.sender, 0, tuple(range(1, 257)))
@@ -370,15 +380,26 @@ def test_node_that_lacks_many_members_does_not_list_those_that_it_has_received()
     assert sum(len(syn.digests) for syn in syns) < len(PAGED_PEERS) / 4
 
 
-def test_view_is_current_only_after_the_last_page() -> None:
+def test_pages_that_bring_only_heartbeats_do_not_end_the_exchange() -> None:
+    first, second = create_pair("heartbeats", [build_delta(peer, {"key": "old"}) for peer in PAGED_PEERS])
+    second.state.apply([build_delta(peer, heartbeat=HEARTBEAT + 1) for peer in PAGED_PEERS], B)
+    run_exchange(first, second, DigestExchange(first.state, first.detection, Random(1)).build_syn(ALL_BUCKETS))
+    assert describe(first) == describe(second)
+
+
+def test_view_is_current_and_a_newcomer_is_introduced_only_after_the_last_page() -> None:
     first, second = create_pair("monitors", [build_delta(peer, verdict=1) for peer in PAGED_PEERS])
     syns = [DigestExchange(first.state, first.detection, Random(1)).build_syn(ALL_BUCKETS)]
+    first.catch_up.start(A)
+    first.state.record_peer_knowledge(first.state.table.get(A), GENERATION, first.state.table.local.states_version)
     for syn in syns:
         assert not first.freshness.is_view_current
+        assert not first.catch_up.is_introduced
         effects = first.handle(ReplyReceived(A, syn, GossipDigestAck(second.state.sender, 0)), START)
         syns += [e.request for e in effects if isinstance(e, Send) and isinstance(e.request, GossipDigestSyn)]
     assert len(syns) == 3
     assert first.freshness.is_view_current
+    assert first.catch_up.is_introduced
 
 
 # -- forgetting -------------------------------------------------------------------------------------------------------

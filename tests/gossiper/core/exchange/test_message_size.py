@@ -87,14 +87,13 @@ def test_requested_states_arrive_through_ack2_alone(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(("deadline_fraction", "expected_count"), [(0.1, 1), (0.5, 0)], ids=["fast", "slow"])
-def test_deferred_states_are_requested_immediately_only_after_a_fast_reply_with_updates(
+def test_deferred_states_are_requested_immediately_only_after_a_fast_reply(
     cluster: Cluster, deadline_fraction: float, expected_count: int
 ) -> None:
     reader = cluster.add(B)
     syn = GossipDigestSyn(reader.state.sender, 0, buckets=ALL_BUCKETS)
     reply = ReplyReceived(A, syn, send_syn(cluster, syn), deadline_fraction)
     assert len(list_requests(reader.handle(reply, cluster.now), GossipDigestSyn)) == expected_count
-    assert not list_requests(reader.handle(reply, cluster.now), GossipDigestSyn)
 
 
 def test_rumour_carries_the_small_states_if_not_all_fit() -> None:

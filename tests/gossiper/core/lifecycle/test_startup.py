@@ -12,7 +12,7 @@ from starting_node import StartingNode, fetch_ack
 from gossiper.core.lifecycle.phases import Phase
 from gossiper.core.lifecycle.targets import SELF_CONTACTS_MAX
 from gossiper.core.model.effects import ReplyReceived, RequestReceived, SeedsChanged
-from gossiper.core.model.messages import GossipDigestAck, GossipDigestAck2, GossipDigestSyn, Rumour, Sender
+from gossiper.core.model.messages import ALL_BUCKETS, GossipDigestAck, GossipDigestAck2, GossipDigestSyn, Rumour, Sender
 from gossiper.core.state.quarantine import SavedPeer
 from gossiper.errors import CONNECTION_REFUSED, JoinError, PeerProtocolError
 from gossiper.limits import METADATA_BYTES_MAX
@@ -245,7 +245,9 @@ def make_skewed_node(*offsets_seconds: float, silent_peers: tuple[str, ...] = ()
     node = StartingNode(Cluster(0), endpoint, seeds=(endpoint, *peers, *silent_peers))
     for peer, ahead_seconds in zip(peers, offsets_seconds, strict=True):
         # Only the last reply is complete, so that the node decides after all of them.
-        reply_with_clock(node, peer, ahead_seconds, deferred=() if peer == peers[-1] else (0,))
+        reply_with_clock(
+            node, peer, ahead_seconds, deferred=() if peer == peers[-1] else tuple(ALL_BUCKETS.list_finest_indexes())
+        )
     return node
 
 

@@ -167,7 +167,7 @@ def test_joining_nodes_are_applied_last_and_older_generations_first(node: StateD
 
 def test_a_running_endpoint_may_publish_ahead_of_its_known_heartbeat(node: StateDriver) -> None:
     node.add_member()
-    assert node.apply(A, {"key": "x"}, version_of(HEARTBEAT + 1, 0)) == 1
+    assert node.apply(A, {"key": "x"}, version_of(HEARTBEAT + 1, 0), heartbeat=HEARTBEAT + 1) == 1
     assert (node.view().get("key"), dict(node.state.rejected)) == ("x", {})
 
 
