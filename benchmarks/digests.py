@@ -51,7 +51,8 @@ second figure, because it compresses messages of {COMPRESSION_THRESHOLD_BYTES} b
 within a data center. Its second figure applies the same compression to its messages.
 
 Modelled: the messages are real, but a model decides what differs between two nodes and how often they gossip. In it,
-every member publishes `LOAD` at the given period, and changes spread only through digests."""
+every member publishes `LOAD` at the given period, and changes spread only through digests. That is what gossiper does
+for its `quiet_keys`. Changes of other keys are also pushed, which costs more."""
 RECORDED_NOTE: Final = """\
 Recorded: Cassandra did not run here, so its figures are those of the stored run. Other sizes and periods require `java`
 and `mvn`."""
