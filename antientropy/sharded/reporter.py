@@ -28,12 +28,14 @@ INITIAL_VALUES: Final = {
     JOINING_KEY: "0",
     "LOAD": "unknown".ljust(15, "."),
 }
-#: The number of gossip intervals for which the handoff may be blocked before that is logged.
+#: The number of gossip intervals for which the handoff may be blocked before that is logged and published.
 _BLOCKED_INTERVALS_MAX: Final = 10
 #: The minimum time between two publications of the store's size, in gossip intervals.
 _LOAD_INTERVALS: Final = 10
-#: The start of every health reason that this module sets. Any other reason belongs to the application.
-_REASON_PREFIX: Final = "store: "
+#: The health reason of a node that lacks rows, but is not blocked. It never varies, because every change is an event.
+_LOADING_REASON: Final = "the store is loading its partitions"
+#: The start of every other health reason that this module sets. The remaining reasons belong to the application.
+_ERROR_PREFIX: Final = "store: "
 
 
 class Reporter:
@@ -62,7 +64,7 @@ class Reporter:
 
     def report_start(self) -> None:
         """Keep requests away from a node that has not opened its roster yet."""
-        self._set_health("this node is starting")
+        self._set_health(_LOADING_REASON)
 
     async def report(self, failure: str | None) -> None:
         """Report the current state. ``failure`` is the reason why the node has stopped working, if it has.
@@ -72,11 +74,13 @@ class Reporter:
         """
         ring, status, now = self._ring, self._handoff.status(), asyncio.get_running_loop().time()
         interval_seconds = self._gossiper.config.interval_seconds
-        self._set_health(failure or self._replica.disk_error or self._describe_missing_rows(status))
-        self._set_gauges(status)
         self._blocked_since = (self._blocked_since or now) if status.blocker else None
-        if self._blocked_since and now - self._blocked_since > _BLOCKED_INTERVALS_MAX * interval_seconds:
+        # Nodes wait briefly for each other in every start.
+        is_blocked = self._blocked_since and now - self._blocked_since > _BLOCKED_INTERVALS_MAX * interval_seconds
+        if is_blocked:
             self._log_limiter.log(logger, logging.WARNING, "blocked", "handoff is blocked: %s", status.blocker)
+        self._set_health(self._describe_health(failure, status.blocker if is_blocked else ""))
+        self._set_gauges(status)
         values = {JOINING_KEY: "1" if ring.is_joining else "0"}
         if now >= self._load_due_at and not failure:
             self._load_due_at = now + _LOAD_INTERVALS * interval_seconds
@@ -85,24 +89,27 @@ class Reporter:
             await publish_changes(self._gossiper, values)
         await self._replica.probe_disk()
 
-    def _describe_missing_rows(self, status: HandoffStatus) -> str:
-        """Return why a node that has started or lost rows is not ready, or an empty string if it is.
+    def _describe_health(self, failure: str | None, blocker: str) -> str:
+        """Return why this node is not ready, or an empty string if it is.
 
-        A rolling replacement would otherwise move on, and wipe the nodes that this one is still copying from. A node
-        that only takes over partitions from others stays ready, because all nodes may do that at the same time.
+        A node that has started or lost rows is not ready until it has them. A rolling replacement would otherwise move
+        on, and wipe the nodes that this one is still copying from. A node that only takes over partitions from others
+        stays ready, because all nodes may do that at the same time.
         """
+        if error := failure or self._replica.disk_error:
+            return _ERROR_PREFIX + error
         if not self._ring.is_joining:
             return ""
-        return f"this node is missing rows: {status.blocker or 'it is fetching them from its peers'}"
+        return _ERROR_PREFIX + blocker if blocker else _LOADING_REASON
 
     def _set_health(self, reason: str) -> None:
         gossiper = self._gossiper
         with suppress(GossipError):  # An operator may have drained the node, or it may be leaving.
             view = gossiper.member(gossiper.endpoint)
-            if view is None or not (view.serving or view.health_reason.startswith(_REASON_PREFIX)):
+            if view is None or not (view.serving or view.health_reason.startswith((_LOADING_REASON, _ERROR_PREFIX))):
                 return
             if reason and (view.serving or reason != self._health_reason):
-                gossiper.set_health(serving=False, reason=_REASON_PREFIX + reason)
+                gossiper.set_health(serving=False, reason=reason)
             elif not reason and not view.serving:
                 gossiper.set_health(serving=True)
             self._health_reason = reason

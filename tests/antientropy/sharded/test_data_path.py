@@ -163,7 +163,7 @@ async def test_rule_5_wiped_node_does_not_fill_from_less_than_a_read_quorum(clus
         await cluster.kill(2)
     with pytest.raises(ClusterError, match=cluster.endpoint(2)):
         await cluster[1].wait_ready(timeout_seconds=60)
-    assert "missing" in cluster[1].gossiper.not_ready_reason()
+    assert cluster.endpoint(2) in cluster[1].gossiper.not_ready_reason()
     with fails_with("incomplete"):
         await cluster[3].get(KEY)
     await cluster.start(2)
@@ -186,6 +186,15 @@ async def test_empty_node_is_not_ready_at_any_moment_before_it_has_its_rows(clus
             while cluster[number].gossiper.not_ready_reason():
                 await asyncio.sleep(0.01)
     cluster.assert_rows_are_on_exactly_their_owners()
+
+
+@in_cluster
+async def test_normal_start_publishes_one_plain_reason_for_not_serving(cluster: ShardedCluster) -> None:
+    with patch.object(AsyncGossiper, "set_health", autospec=True, side_effect=AsyncGossiper.set_health) as set_health:
+        await cluster.grow_and_fill(5)
+    reasons = [call.kwargs["reason"] for call in set_health.call_args_list if not call.kwargs["serving"]]
+    assert reasons == [reasons[0]] * 5
+    assert ":" not in reasons[0]
 
 
 @in_cluster
