@@ -149,8 +149,8 @@ class RepairScheduler:
     def annotate(self, summaries: Sequence[RangeSummary]) -> list[RangeSummary]:
         """Add scheduling information to range summaries.
 
-        A range whose primary replica is another node has no due time. It is reported as stalled if its last repair is
-        older than this node's repair period.
+        No range has a due time while the scheduler is paused or stopped. A range whose primary replica is another node
+        never has one, and is reported as stalled if its last repair is older than this node's repair period.
 
         Args:
             summaries: The result of :meth:`RepairService.summarize`.
@@ -165,10 +165,8 @@ class RepairScheduler:
         for summary in summaries:
             primary_range = states.get((summary.keyspace, summary.token_range))
             if primary_range is not None:
-                due_at, is_stalled = (
-                    self._schedule.due_at(primary_range, utc_offset_seconds),
-                    self._schedule.is_stalled(primary_range, now),
-                )
+                due_at = self._schedule.due_at(primary_range, utc_offset_seconds) if self.is_active else None
+                is_stalled = self._schedule.is_stalled(primary_range, now)
                 annotated_summaries.append(replace(summary, due_at=due_at, stalled=is_stalled))
                 continue
             age_seconds = 0.0 if summary.repaired_at is None else now - summary.repaired_at

@@ -198,6 +198,23 @@ async def test_schedule_reflects_repairs_by_other_nodes(tmp_path: Path) -> None:
         assert planned_range.repaired_at is not None
 
 
+async def test_paused_or_stopped_scheduler_reports_no_next_repair(tmp_path: Path) -> None:
+    async with scheduled_cluster(tmp_path) as (cluster, (scheduler, _)):
+        summaries = await cluster[0].service.summarize("kv")
+
+        def has_next_repair() -> bool:
+            return any(entry.due_at is not None for entry in scheduler.annotate(summaries))
+
+        await scheduler.start()
+        await wait_until(has_next_repair)
+        scheduler.pause()
+        assert not has_next_repair()
+        scheduler.resume()
+        assert has_next_repair()
+        await scheduler.stop()
+        assert not has_next_repair()
+
+
 @pytest.mark.usefixtures("short_delays")
 async def test_nodes_repair_their_primary_ranges_and_schedule_survives_restart(tmp_path: Path) -> None:
     async with scheduled_cluster(tmp_path) as (cluster, schedulers):
