@@ -1,4 +1,4 @@
-"""Takes the screenshot ``docs/page.png`` of a local cluster whose leader was killed: ``python -m scripts.screenshot``.
+"""Takes the screenshot ``docs/page.png`` of a repair and a killed node: ``python -m scripts.screenshot``.
 
 It needs Chromium on the PATH. The nodes use ports from 7500, so that it can run beside ``make cluster``.
 """
@@ -6,7 +6,6 @@ It needs Chromium on the PATH. The nodes use ports from 7500, so that it can run
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import signal
 import subprocess
@@ -20,33 +19,51 @@ from playwright.sync_api import Page, expect, sync_playwright
 
 PICTURE: Final = Path(__file__).resolve().parent.parent / "docs" / "page.png"
 TIMEOUT_MS: Final = 60_000
+BASE_PORT: Final = 7500
 
 
-def kill_leader(page: Page) -> None:
-    """Kill the leader, and wait until the page shows its successor and the views of all other nodes."""
-    leader = page.locator("#leader-rows b")
-    name = leader.inner_text()
-    page.get_by_role("button", name=f"kill {name}").click()
-    expect(leader).to_have_text(re.compile(f"^(?!{name})node"), timeout=TIMEOUT_MS)
-    expect(page.locator("#findings")).to_have_text(f"{name} is down according to all others", timeout=TIMEOUT_MS)
-    expect(page.locator("p.why", has_text="DOWN")).to_be_visible(timeout=TIMEOUT_MS)
-    expect(page.get_by_text("down, owns")).to_be_visible(timeout=TIMEOUT_MS)
-    page.evaluate("document.activeElement.blur()")
-    page.mouse.move(0, 0)
+def run_tool(name: str, *arguments: str) -> None:
+    """Run ``kvstore`` or ``nodetool``."""
+    subprocess.run([sys.executable, "-m", f"gossiper_tools.{name}", *arguments], check=True)
+
+
+def kill_node(page: Page) -> None:
+    """Kill node3, and wait until the page shows the reason and the views of all other nodes."""
+    page.get_by_role("button", name="kill node3").click()
+    expect(page.locator("#findings")).to_have_text("node3 is down according to all others")
+    expect(page.locator("p.why", has_text="DOWN")).to_be_visible()
+    expect(page.get_by_text("down, owns")).to_be_visible()
+
+
+def repair_missed_write(page: Page, client_address: str) -> None:
+    """Write a row while node3 is down, start that node, and repair the cluster."""
+    kill_node(page)
+    run_tool("kvstore", "put", "city", "Paris", "--node", client_address)
+    page.get_by_role("button", name="start node3").click()
+    expect(page.locator("#events li", has_text="node3").first).to_contain_text("is serving")
+    expect(page.locator("#findings")).to_be_empty()
+    run_tool("nodetool", "-p", str(BASE_PORT), "repair")
+    expect(page.locator("#running")).to_contain_text("1 row streamed")
 
 
 def main() -> int:
     """Run the cluster and write the picture."""
-    options = ["--nodes", "5", "--base-port", "7500", "--output", "json"]
+    options = ["--nodes", "5", "--repair-period-seconds", "0", "--base-port", str(BASE_PORT), "--output", "json"]
+    expect.set_options(timeout=TIMEOUT_MS)
     command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", *options]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as cluster, sync_playwright() as api:
         try:
             if cluster.stdout is None or not (line := cluster.stdout.readline()):
                 return 1
             with api.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"]) as browser:
-                page = browser.new_page(viewport={"width": 1440, "height": 824}, device_scale_factor=1.5)
-                page.goto(json.loads(line)["page"])
-                kill_leader(page)
+                page = browser.new_page(viewport={"width": 1280, "height": 900}, device_scale_factor=1.5)
+                addresses = json.loads(line)
+                page.goto(addresses["page"])
+                repair_missed_write(page, addresses["nodes"][0]["clients"])
+                kill_node(page)
+                expect(page.locator("#leader-rows b")).not_to_have_text("node3")
+                page.evaluate("document.activeElement.blur()")
+                page.mouse.move(0, 0)
                 # A palette makes the file several times smaller.
                 Image.open(BytesIO(page.screenshot())).convert("RGB").quantize().save(PICTURE, optimize=True)
         finally:

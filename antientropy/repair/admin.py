@@ -424,29 +424,27 @@ def encode_report(message: MessageT, report: object) -> MessageT:
 
 
 async def build_repair_overview(
-    service: RepairService, scheduler: RepairScheduler
+    service: RepairService, scheduler: RepairScheduler, cluster_repairs: Sequence[RepairInfo] = ()
 ) -> dict[str, list[dict[str, object]]]:
     """Return JSON-compatible data about the local ranges and repairs for the status page.
 
-    The result lists the running repairs, or the most recent one if none is running. Fetching the histories of the other
-    replicas takes up to two seconds. All times are in seconds since the epoch.
+    The result lists the running repairs, or the most recent one if none is running. Running ``cluster_repairs``, which
+    have several coordinators, are listed instead of the local ones. Fetching the histories of the other replicas takes
+    up to two seconds. All times are in seconds since the epoch.
     """
     ranges: list[dict[str, object]] = []
     waits_for = {(entry.keyspace, entry.token_range): entry.waits_for for entry in scheduler.status().ranges}
     for keyspace in service.keyspaces:
         ranges += [
             {
-                "keyspace": keyspace,
-                "first": f"{entry.token_range.first:016x}",
                 "repaired_at": entry.repaired_at,
-                "differences": entry.differences_last,
                 "due_at": entry.due_at,
                 "stalled": entry.stalled,
                 "waits_for": waits_for.get((keyspace, entry.token_range), ()),
             }
             for entry in scheduler.annotate(await service.summarize(keyspace, ask_peers=True))
         ]
-    repairs = await service.active_repairs() or await service.history(1)
+    repairs = cluster_repairs or await service.active_repairs() or await service.history(1)
     return {"ranges": ranges, "repairs": [_describe_repair(repair) for repair in repairs]}
 
 
@@ -455,8 +453,10 @@ def _describe_repair(repair: RepairInfo) -> dict[str, object]:
     return {
         "keyspace": repair.keyspace,
         "state": repair.state.value,
-        "ended": repair.ended_at is not None,
+        "mode": repair.mode.value,
+        "ended_at": repair.ended_at,
         "progress": repair.progress,
+        "rows_differing": statistics.rows_differing,
         "rows_moved": statistics.rows_moved,
         "find_bytes": statistics.find_bytes,
         "move_bytes": statistics.move_bytes,

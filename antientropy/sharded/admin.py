@@ -274,9 +274,13 @@ class ShardedRepairAdmin(RepairAdmin):
             del self._cluster_repairs[repair.repair_id]
             await repair.stop()
 
-    async def _list_repairs(self) -> list[RepairInfo]:
+    def list_cluster_repairs(self) -> list[RepairInfo]:
+        """Return the running repairs that this node has split among several coordinators."""
         repairs = [repair.info for repair in self._cluster_repairs.values()]
-        return [repair for repair in repairs if not repair.state.is_final] + await super()._list_repairs()
+        return [repair for repair in repairs if not repair.state.is_final]
+
+    async def _list_repairs(self) -> list[RepairInfo]:
+        return self.list_cluster_repairs() + await super()._list_repairs()
 
     async def _cancel_repair(self, repair_id: str) -> None:
         if repair_id in self._cluster_repairs:

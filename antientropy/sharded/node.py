@@ -28,7 +28,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coro
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Final, Self
@@ -71,6 +71,7 @@ from peerkit.rpc.lazy import add_lazy_service
 from peerkit.tls.settings import copy_security_settings, list_choices
 
 if TYPE_CHECKING:
+    from antientropy.sharded.admin import ShardedRepairAdmin
     from gossiper.admin import Application
 
 logger = get_logger(__name__)
@@ -636,11 +637,17 @@ class ShardedNode:
             # The port opens before the roster is loaded, and until then a removal would bypass the roster's checks.
             add_lazy_service(server, name, self._register_admin, lambda: self._commands.is_started)
 
+    @cached_property
+    def _repair_admin(self) -> ShardedRepairAdmin:
+        from antientropy.sharded.admin import ShardedRepairAdmin  # noqa: PLC0415 - lazy
+
+        return ShardedRepairAdmin(self, self.repair_service, self.scheduler)
+
     def _register_admin(self, server: grpc.aio.Server) -> None:
-        from antientropy.sharded.admin import RingAdmin, ShardedGossipAdmin, ShardedRepairAdmin  # noqa: PLC0415 - lazy
+        from antientropy.sharded.admin import RingAdmin, ShardedGossipAdmin  # noqa: PLC0415 - lazy
 
         ShardedGossipAdmin(self, self._application).register(server)
-        ShardedRepairAdmin(self, self.repair_service, self.scheduler).register(server)
+        self._repair_admin.register(server)
         RingAdmin(self).register(server)
 
     def _start_page(self) -> None:
@@ -667,8 +674,12 @@ class ShardedNode:
         async def describe_ring() -> object:
             return build_ring_overview(self)
 
-        repairs = partial(fetch, partial(build_repair_overview, self.repair_service, self.scheduler))
-        listener = WebListener(WebPage(self.gossiper, repairs=repairs, ring=partial(fetch, describe_ring)), address)
+        async def describe_repairs() -> object:
+            cluster_repairs = self._repair_admin.list_cluster_repairs()
+            return await build_repair_overview(self.repair_service, self.scheduler, cluster_repairs)
+
+        page = WebPage(self.gossiper, repairs=partial(fetch, describe_repairs), ring=partial(fetch, describe_ring))
+        listener = WebListener(page, address)
         self._exit_stack.push_async_callback(asyncio.to_thread, listener.close)
         return listener.address
 

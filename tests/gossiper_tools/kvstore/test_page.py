@@ -1,4 +1,4 @@
-"""Tests of the local cluster's web page in a real browser, operated by keyboard."""
+"""Tests of the local cluster's web page in a real browser."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import pytest
 from browser import open_in_browser
@@ -16,21 +17,24 @@ from playwright.sync_api import expect
 
 
 @contextmanager
-def local_cluster() -> Iterator[str]:
-    """Start a local cluster and yield the URL of its page."""
-    options = ["--nodes", "3", "--base-port", "0", "--interval-seconds", "0.2", "--output", "json"]
+def local_cluster(*options: str) -> Iterator[dict[str, Any]]:
+    """Start a local cluster and yield its addresses."""
+    options += ("--base-port", "0", "--interval-seconds", "0.2", "--output", "json")
     command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", *options]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
-            yield json.loads(process.stdout.readline())["page"]
+            yield json.loads(process.stdout.readline())
         finally:
             process.send_signal(signal.SIGINT)
 
 
 @pytest.mark.timeout(240)
 def test_buttons_work_by_keyboard_on_a_phone_and_move_the_leader(chromium: str) -> None:
-    with local_cluster() as address, open_in_browser(chromium, address, viewport={"width": 390, "height": 844}) as page:
+    with (
+        local_cluster("--nodes", "3") as cluster,
+        open_in_browser(chromium, cluster["page"], viewport={"width": 390, "height": 844}) as page,
+    ):
         counts = page.get_by_role("status")
 
         def press(action: str, node: str, expected_status: str) -> None:
@@ -38,6 +42,7 @@ def test_buttons_work_by_keyboard_on_a_phone_and_move_the_leader(chromium: str) 
             expect(counts).to_have_text(re.compile(expected_status))
 
         expect(counts).to_have_text(re.compile("^3 alive"))
+        expect(page.locator("#repair")).to_contain_text("Next repair")
         leader_row = page.locator("#leader-rows tr:has(b)")
         _, old_leader, old_token = leader_row.inner_text().split()
         press("kill", old_leader, "1 down")
@@ -62,3 +67,27 @@ def test_buttons_work_by_keyboard_on_a_phone_and_move_the_leader(chromium: str) 
         page.reload()
         expect(page.locator("#events")).to_contain_text("node1 is down")
         expect(page.locator("#events")).to_contain_text("node3 is down")
+
+
+@pytest.mark.timeout(240)
+def test_five_members_and_the_repair_fit_a_laptop_and_no_next_repair_is_announced(chromium: str) -> None:
+    with (
+        local_cluster("--nodes", "5", "--repair-period-seconds", "0") as cluster,
+        open_in_browser(chromium, cluster["page"], viewport={"width": 1280, "height": 900}) as page,
+    ):
+        members, repair = page.locator("#members > div"), page.locator("#repair")
+
+        def expect_no_scrolling() -> None:
+            expect(members).to_have_count(5)
+            for element in (*members.all(), repair):
+                expect(element).to_be_in_viewport(ratio=0.99)
+
+        expect_no_scrolling()
+        port = cluster["nodes"][0]["peers"].rpartition(":")[2]
+        subprocess.run([sys.executable, "-m", "gossiper_tools.nodetool", "-p", port, "repair"], check=True, timeout=120)
+        expect(repair).to_contain_text(re.compile(r"Last repair.*completed.*All \d+ ranges", re.DOTALL))
+        page.get_by_role("button", name="kill node3").click()
+        expect(page.locator("p.why", has_text="DOWN")).to_be_visible()
+        expect_no_scrolling()
+        expect(repair).to_contain_text("no repair scheduled")
+        expect(repair).not_to_contain_text("Next repair")

@@ -23,7 +23,7 @@ from commands import CommandResult, run_nodetool
 from playwright.sync_api import expect
 from raw_channels import open_member_channel
 
-from antientropy import ClusterError, MemoryRowStore, RepairState, SchedulerSettings, ShardedNode
+from antientropy import ClusterError, MemoryRowStore, RepairService, RepairState, SchedulerSettings, ShardedNode
 from antientropy.errors import StoreFullError
 from antientropy.sharded.cluster_repair import Assignment, assign_ranges
 from antientropy.sharded.core.placement import partition_of
@@ -514,6 +514,39 @@ async def test_recreate_fails_while_the_rows_cannot_be_read(cluster: Cluster) ->
     await cluster.settle()
     await cluster.query(node, "recreate", "--yes")
     assert await node.get(b"city") == b"Paris"
+
+
+async def test_page_shows_a_repair_as_running_while_another_node_coordinates_a_part(
+    chromium: str, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, *others = await cluster.start(3, 2)
+    has_reached_peer, may_continue = asyncio.Event(), asyncio.Event()
+    run_repair = RepairService.repair
+
+    async def delay_repair(service: RepairService, *arguments: Any) -> AsyncIterator[object]:
+        if any(service is other.repair_service for other in others):
+            has_reached_peer.set()
+            await may_continue.wait()
+        async for update in run_repair(service, *arguments):
+            yield update
+
+    def watch() -> None:
+        with open_in_browser(chromium, f"http://{node.web_address}") as page:
+            page.clock.set_fixed_time("2020-01-01")  # The browser's clock may be behind the node's.
+            expect(page.get_by_role("progressbar")).to_be_visible()
+            expect(page.locator("#repair")).not_to_contain_text("completed")
+            loop.call_soon_threadsafe(may_continue.set)
+            expect(page.locator("#repair")).to_contain_text("completed")
+
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(RepairService, "repair", delay_repair)
+    repair = asyncio.create_task(cluster.run(node, "repair"))
+    try:
+        await wait_until(has_reached_peer.is_set)
+        await asyncio.to_thread(watch)
+    finally:
+        may_continue.set()
+        await repair
 
 
 @pytest.mark.slow
