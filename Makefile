@@ -50,7 +50,7 @@ generate: setup-dev  ## Regenerate the protobuf code, the metrics reference and 
 	@$(PYTHON_IN_VENV) -m scripts.generate
 
 setup:  ## Create .venv with the runtime dependencies, unless it is up to date
-	@sh scripts/setup.sh runtime
+	@sh scripts/setup.sh
 
 setup-dev:  ## Create .venv with the runtime and development dependencies
 	@sh scripts/setup.sh dev

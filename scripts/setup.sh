@@ -1,11 +1,12 @@
 #!/bin/sh
-# Creates .venv and installs the package into it in editable mode. Usage: `sh scripts/setup.sh runtime|dev`.
+# Creates .venv and installs the package into it in editable mode. Usage: `sh scripts/setup.sh [GROUP]`.
+# GROUP is a dependency group of pyproject.toml, which is added to what .venv already has.
 # It requires only Python >= 3.11 with venv. If .venv is already up to date, it installs nothing and uses no network.
 # Set PYTHON to choose the interpreter, as in `make test PYTHON=python3.14`. If .venv has another one, it is rebuilt.
 set -eu
 cd "$(dirname "$0")/.."
 
-level=${1:?usage: setup.sh runtime|dev}
+group=${1:-runtime}
 python=.venv/bin/python
 # This marker exists during an installation. If it is left behind by an interrupted one, .venv is rebuilt.
 unfinished_marker=.venv/.unfinished
@@ -45,10 +46,9 @@ is_usable() {
     [ -z "${PYTHON:-}" ] || [ "$actual" = "$("$PYTHON" -c "$identify" 2> /dev/null)" ]
 }
 
-if is_usable; then
-    if is_installed dev || { [ "$level" = runtime ] && is_installed runtime; }; then
-        exit 0
-    fi
+# The group dev includes all others.
+if is_usable && { is_installed "$group" || is_installed dev; }; then
+    exit 0
 fi
 if ! is_usable || ! "$python" -m pip --version > /dev/null 2>&1; then
     find_python
@@ -68,14 +68,13 @@ pip() {
     }
 }
 
-if [ "$level" = dev ]; then
-    echo "setup: installing the package, its dependencies and the development tools into .venv (1 to 2 minutes, first run only)"
-    pip install --upgrade "pip>=25.1" # The first version that supports --group.
-    pip install --editable . --group dev
-else
-    echo "setup: installing the package and its dependencies into .venv (1 to 2 minutes, first run only)"
+if [ "$group" = runtime ]; then
+    echo "setup: installing the package and its dependencies into .venv (first run only)"
     pip install --editable .
+else
+    echo "setup: installing the package, its dependencies and the group '$group' into .venv (first run only)"
+    pip install "pip>=25.1" # The first version that supports --group.
+    pip install --editable . --group "$group"
 fi
-rm -f .venv/.installed-*
-echo "$expected_stamp" > ".venv/.installed-$level"
+echo "$expected_stamp" | tee .venv/.installed-runtime > ".venv/.installed-$group"
 rm -f "$unfinished_marker"
