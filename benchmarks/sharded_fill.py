@@ -173,7 +173,7 @@ def main() -> None:
     parser.add_argument("--rows", type=int, default=10_000_000, help="number of rows to fill (default: %(default)s)")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="benchmark-") as directory, ExitStack() as stack:
-        endpoints = [f"127.0.0.1:{stack.enter_context(reserve_port()).getsockname()[1]}" for _ in range(3)]
+        endpoints = [f"127.0.0.1:{stack.enter_context(reserve_port())}" for _ in range(3)]
         result = measure([Path(directory, f"node{number}") for number in range(3)], endpoints, options.rows)
     factor = EXTRAPOLATED_ROWS / options.rows
     extrapolated = dict.fromkeys(result, "-") | {"rows": f"{EXTRAPOLATED_ROWS:,}, extrapolated"}

@@ -40,7 +40,7 @@ def measure_reads() -> Json:
         report_skip("Redis", "redis-server is not on the path")
         return {}
     with ExitStack() as stack:
-        port = stack.enter_context(reserve_port()).getsockname()[1]
+        port = stack.enter_context(reserve_port())
         command = [program, "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
         stack.callback(stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)).terminate)
         client = stack.enter_context(redis.Redis("127.0.0.1", port))

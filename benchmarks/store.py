@@ -82,13 +82,11 @@ def store_cluster(directory: Path) -> Iterator[Cluster]:
 @contextmanager
 def etcd_cluster(program: str, directory: Path) -> Iterator[Cluster]:
     """Run an etcd cluster for the duration of the context."""
-    reserved_sockets = [reserve_port() for _ in range(2 * NODES)]
-    ports = [reserved_socket.getsockname()[1] for reserved_socket in reserved_sockets]
+    with ExitStack() as reservations:
+        ports = [reservations.enter_context(reserve_port()) for _ in range(2 * NODES)]
     clients, peers = ([f"127.0.0.1:{port}" for port in port_group] for port_group in (ports[:NODES], ports[NODES:]))
     members = ",".join(f"n{number}=http://{peer}" for number, peer in enumerate(peers))
     processes = []
-    for reserved_socket in reserved_sockets:
-        reserved_socket.close()
     for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
         command = [program, "--name", f"n{number}", "--data-dir", str(directory / f"etcd{number}")]
         command += ["--initial-cluster", members, "--initial-advertise-peer-urls", f"http://{peer}"]

@@ -142,8 +142,8 @@ def find_command(with_text: str) -> list[str]:
 @pytest.fixture(scope="module")
 def redis_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     program, *options = find_command("redis-server")
-    with reserve_port() as reserved:
-        port = str(reserved.getsockname()[1])
+    with reserve_port() as reserved_port:
+        port = str(reserved_port)
         command = [find_program(program), *(option.replace("6390", port) for option in options)]
         with subprocess.Popen(command, cwd=tmp_path_factory.mktemp("redis"), stdout=subprocess.PIPE) as server:
             try:

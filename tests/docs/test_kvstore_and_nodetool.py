@@ -84,7 +84,7 @@ def test_store_is_used_grown_and_operated(
 
         for number, command in enumerate(find_commands("kvstore.md")[:2], start=3):
             for first in FIRST_PORTS:
-                store.substitutions[str(first + number)] = str(stack.enter_context(reserve_port()).getsockname()[1])
+                store.substitutions[str(first + number)] = str(stack.enter_context(reserve_port()))
             arguments = f"{store.substitute(command)} --interval-seconds 0.2"
             node = stack.enter_context(run_in_background(arguments, tmp_path / f"{number}.log"))
         store.run("--wait-alive", retry=True)

@@ -34,9 +34,8 @@ def reports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 
 
 def test_first_example_runs_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    with reserve_port() as reserved:
-        port = reserved.getsockname()[1]
-    monkeypatch.setenv("GOSSIPER_LISTEN", f"127.0.0.1:{port}-{port + 19}")
+    with reserve_port() as port:
+        monkeypatch.setenv("GOSSIPER_LISTEN", f"127.0.0.1:{port}-{port + 19}")
     monkeypatch.setenv("GOSSIPER_INTERVAL_SECONDS", "0.1")
     script = Script(find_code_blocks(PAGE)[0].replace("seconds=5", "seconds=1"))
     (output,) = find_code_blocks(PAGE, "text")

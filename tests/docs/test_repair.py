@@ -33,7 +33,7 @@ async def test_two_replicas_print_the_documented_output(tmp_path: Path, monkeypa
     monkeypatch.chdir(tmp_path)
     tasks: list[asyncio.Task[None]] = []
     with reserve_port() as east, reserve_port() as west:
-        ports = {"7100": str(east.getsockname()[1]), "7101": str(west.getsockname()[1])}
+        ports = {"7100": str(east), "7101": str(west)}
         try:
             for block in find_code_blocks(PAGE, "console"):
                 ((command, documented),) = parse_session(block)

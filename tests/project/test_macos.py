@@ -7,6 +7,7 @@ import errno
 import fcntl
 import os
 import resource
+import socket
 import time
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from antientropy.stores import lmdb_files
 from gossiper import admin
 from gossiper.member.runner import system_clock
 from gossiper_tools.kvstore import KvStoreConfig
+from gossiper_tools.kvstore.devcluster.children import reserve_port
 from peerkit import files
 
 
@@ -71,3 +73,11 @@ def test_lmdb_lock_file_is_allocated_without_fallocate(monkeypatch: pytest.Monke
 def test_memory_usage_is_reported_without_procfs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(admin, "_STATM", tmp_path / "none")
     assert admin.get_resident_memory_bytes() > 1_000_000
+
+
+def test_server_can_listen_on_a_reserved_port_although_a_port_cannot_be_bound_twice(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(socket.socket, "setsockopt", lambda *_: None)  # Linux needs SO_REUSEADDR to share a port.
+    with reserve_port() as port:
+        socket.create_server(("127.0.0.1", port)).close()

@@ -36,8 +36,8 @@ def permissive_umask() -> Iterator[None]:
 
 def create_member(**settings: Any) -> Gossiper:
     """Return a member with a fixed port, because one on port 0 saves no job records."""
-    with reserve_port() as reserved:
-        listen = f"127.0.0.1:{reserved.getsockname()[1]}"
+    with reserve_port() as reserved_port:
+        listen = f"127.0.0.1:{reserved_port}"
     return Gossiper("shop", listen=listen, interval_seconds=0.05, **settings)
 
 

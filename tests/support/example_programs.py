@@ -81,8 +81,7 @@ class Programs:
         return port
 
     def _reserve_port(self) -> int:
-        port: int = self._exit_stack.enter_context(reserve_port()).getsockname()[1]
-        return port
+        return self._exit_stack.enter_context(reserve_port())
 
     def start(self, name: str, *command: str, **environment: str) -> Program:
         program = Program(self._directory / name, self.working_directory, *command, **self.environment, **environment)

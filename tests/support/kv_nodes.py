@@ -6,9 +6,8 @@ An in-process node costs about a twentieth as much as a separate process, but it
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -28,7 +27,8 @@ class InProcessNodes:
     def __init__(self, directory: Path, capsys: pytest.CaptureFixture[str] | None = None) -> None:
         self.directory = directory
         self._capsys = capsys
-        self._ports: dict[str, list[socket.socket]] = {}
+        self._ports: dict[str, list[int]] = {}
+        self._reservations = ExitStack()
         self._running: dict[str, KvStoreNode] = {}
 
     async def __aenter__(self) -> Self:
@@ -38,14 +38,12 @@ class InProcessNodes:
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await asyncio.gather(*(node.stop() for node in self._running.values()))
-        for ports in self._ports.values():
-            for port in ports:
-                port.close()
+        self._reservations.close()
 
     def get_address(self, name: str, listener: str = "peers") -> str:
         if name not in self._ports:
-            self._ports[name] = [reserve_port() for _ in LISTENERS]
-        return f"127.0.0.1:{self._ports[name][LISTENERS.index(listener)].getsockname()[1]}"
+            self._ports[name] = [self._reservations.enter_context(reserve_port()) for _ in LISTENERS]
+        return f"127.0.0.1:{self._ports[name][LISTENERS.index(listener)]}"
 
     def build_config(self, name: str, **settings: object) -> KvStoreConfig:
         options: dict[str, Any] = {

@@ -198,7 +198,7 @@ class PageRunner:
 
     def _configure_cluster(self) -> None:
         """Make the page's programs form a cluster of their own, with a short gossip interval."""
-        port = self._exit_stack.enter_context(reserve_port()).getsockname()[1]
+        port = self._exit_stack.enter_context(reserve_port())
         self._monkeypatch.setenv("GOSSIPER_CLUSTER_NAME", uuid.uuid4().hex)
         self._monkeypatch.setenv("GOSSIPER_LISTEN", f"127.0.0.1:{port}-{port + 9}")
         self._monkeypatch.setenv("GOSSIPER_INTERVAL_SECONDS", "0.1")

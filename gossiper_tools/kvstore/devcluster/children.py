@@ -9,7 +9,8 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -134,25 +135,33 @@ def wait_until(condition: Callable[[], object], message: str, seconds_max: float
         time.sleep(_POLL_INTERVAL_SECONDS)
 
 
-def reserve_port(port: int = 0) -> socket.socket:
-    """Bind a loopback port, so that the system does not assign it to another program while the socket is open.
+@contextmanager
+def reserve_port(port: int = 0) -> Iterator[int]:
+    """Bind a loopback port, so that the system does not assign it to another program until the context exits.
 
-    On Linux, a child can still listen on the reserved port. On other systems the socket must be closed first.
+    Linux lets a server listen on the reserved port. macOS and BSD do not, so there the port is released immediately.
 
     Args:
         port: The port to reserve, or 0 for any free port.
 
-    Returns:
-        The bound socket.
+    Yields:
+        The port, on which a server can listen.
 
     Raises:
         OSError: Another program is listening on the port.
     """
-    reserved_socket = socket.socket()
-    reserved_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    try:
-        reserved_socket.bind(("127.0.0.1", port))
-    except OSError:
-        reserved_socket.close()
-        raise
-    return reserved_socket
+    with _create_reusable_socket() as reservation:
+        reservation.bind(("127.0.0.1", port))
+        address = reservation.getsockname()
+        with _create_reusable_socket() as probe:
+            try:
+                probe.bind(address)
+            except OSError:
+                reservation.close()
+        yield address[1]
+
+
+def _create_reusable_socket() -> socket.socket:
+    reusable_socket = socket.socket()
+    reusable_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return reusable_socket

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import signal
-import socket
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import fields
 from pathlib import Path
 from types import FrameType
@@ -38,8 +38,8 @@ class LocalNode(Child):
     def __init__(self, directory: Path, *, ports: Sequence[int] = (), **settings: object) -> None:
         super().__init__(directory)
         self.settings = settings
-        self._reserved_sockets: list[socket.socket] = [] if ports else [reserve_port() for _ in LISTENERS]
-        ports = ports or [reserved_socket.getsockname()[1] for reserved_socket in self._reserved_sockets]
+        self._reservations = ExitStack()
+        ports = ports or [self._reservations.enter_context(reserve_port()) for _ in LISTENERS]
         self.peers, self.clients = (f"127.0.0.1:{port}" for port in ports)
         self.port = str(ports[0])
         """The peer port, for ``nodetool -p``."""
@@ -72,7 +72,8 @@ class LocalNode(Child):
             ) from None
         for address in (self.peers, self.clients):
             try:
-                reserve_port(int(address.rpartition(":")[2])).close()
+                with reserve_port(int(address.rpartition(":")[2])):
+                    pass
             except OSError as error:
                 advice = f"stop that process, or run {sys.argv[0]} cluster --nodes 5 --base-port 0"
                 raise ChildError(f"cannot listen on {address}: {error.strerror}; {advice}") from None
@@ -105,8 +106,7 @@ class LocalNode(Child):
     def close(self) -> None:
         """Kill the node if it is running, and release its ports."""
         self.kill()
-        for reserved_socket in self._reserved_sockets:
-            reserved_socket.close()
+        self._reservations.close()
 
     def client(self, *, timeout_seconds: float = 10.0) -> KeyValueClient:
         """Create a client for this node. Use it as a context manager."""

@@ -615,8 +615,8 @@ def test_user_directory_remembers_a_run(
     runs: list[Run] = []
     interval_seconds = compute_long_interval()
     for _ in range(2):
-        with reserve_port() as reserved:
-            listen = f"127.0.0.1:{reserved.getsockname()[1]}"
+        with reserve_port() as reserved_port:
+            listen = f"127.0.0.1:{reserved_port}"
         with Gossiper(GossipConfig.local(cluster_name="a/b", listen=listen)) as member:
             member.run_periodically("job", runs.append, interval_seconds=interval_seconds)
             eventually(lambda: member.leader("job") and member.jobs()[0].outcome == "succeeded")

@@ -101,8 +101,8 @@ def _scrape(directory: Path, pages: list[str], panels: list[str]) -> None:
             }
         )
     )
-    with reserve_port() as port_socket:
-        address = f"127.0.0.1:{port_socket.getsockname()[1]}"
+    with reserve_port() as reserved_port:
+        address = f"127.0.0.1:{reserved_port}"
     flags = [f"--config.file={directory / 'prometheus.yml'}", f"--storage.tsdb.path={directory / 'tsdb'}"]
     process = subprocess.Popen(
         ["prometheus", *flags, f"--web.listen-address={address}"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
