@@ -20,10 +20,11 @@ cluster: setup  ## Start five nodes and open a web page from which you can kill 
 docs: setup-dev  ## Build the documentation site in build/site
 	@$(PYTHON_IN_VENV) -m scripts.docs
 
-test: setup-dev  ## Run the static checks and the fast tests (about 5 minutes on two cores)
+test:  ## Run the linters and the fast tests (about 3 minutes on two cores)
+	@sh scripts/setup.sh test
 	@$(PYTHON_IN_VENV) -m scripts.check --tests fast -- $(ARGS)
 
-test-slow:  ## Run the other tests: browser, guides, wheel, large scenarios. May install system packages
+test-slow:  ## Run mypy and the other tests: browser, guides, wheel, large scenarios. May install system packages
 	@echo "make test-slow installs missing system packages with apt-get, if it runs as root or sudo needs no password:"
 	@echo "Redis, Prometheus, Chromium, curl, jq, iproute2 and systemd."
 	@echo "It starts no service. With TEST_NO_INSTALL=1, it installs none of them and skips the tests that need them."
@@ -39,10 +40,11 @@ mutate: setup-dev  ## Run mutation tests on the safety rules: ARGS="state monito
 bench: setup-dev  ## Run the benchmarks (1-2 hours): ARGS="exchange repair" selects some, ARGS=--write updates the docs
 	@$(PYTHON_IN_VENV) -m benchmarks $(ARGS)
 
-check: setup-dev  ## Run the static checks only: lint, types, import contracts, generated code
+check: setup-dev  ## Run all static checks: lint, types, import contracts, generated code
 	@$(PYTHON_IN_VENV) -m scripts.check
 
-format: setup-dev  ## Format the code and apply the linter's safe fixes
+format:  ## Format the code and apply the linter's safe fixes
+	@sh scripts/setup.sh test
 	@$(PYTHON_IN_VENV) -m ruff check --fix-only --quiet
 	@$(PYTHON_IN_VENV) -m ruff format
 

@@ -1,8 +1,8 @@
 """Runs the project's checks for ``make check``, ``make test`` and ``make test-slow``.
 
-Usage: ``python -m scripts.check [--tests fast|slow] [-- PYTEST ARGUMENT ...]``. Without ``--tests``, only the static
-checks run. The fast tests run concurrently with them, and the slow tests run without them. Every check runs even if
-another one fails, so that all errors are reported together.
+Usage: ``python -m scripts.check [--tests fast|slow] [-- PYTEST ARGUMENT ...]``. Without ``--tests``, all static
+checks run. With it, the tests and the static checks of that kind run concurrently. Every check runs even if another
+one fails, so that all errors are reported together.
 """
 
 from __future__ import annotations
@@ -19,31 +19,32 @@ from pathlib import Path
 from scripts.programs import install_programs
 
 ROOT = Path(__file__).resolve().parent.parent
-PARALLEL_OPTIONS = ("-n", "4", "--dist", "loadfile", "--no-loadscope-reorder")
+FAST_TESTS = "not slow"
+PARALLEL_OPTIONS = ("-n", "4", "--dist", "loadfile", "--no-loadscope-reorder", "--benchmark-disable")
 """Twice as many workers as the smallest CI machine has cores, because many tests wait. Each file runs on one worker,
-so that expensive fixtures (the wheel, a cluster) are set up only once."""
+so that expensive fixtures (the wheel, a cluster) are set up only once. A benchmark runs once, without timing."""
 MEMORY_DIRECTORY = "/dev/shm"  # noqa: S108 - the tests create private directories in it
 """A file system in memory. The tests call fsync thousands of times, but none depends on data reaching a disk."""
 MEMORY_FREE_BYTES_MIN = 4 * 2**30
 """The free space that the tests need for stores and virtual environments, with a wide margin."""
 
+FAST_CHECKS = {
+    "lint": [sys.executable, "-m", "ruff", "check", "--quiet"],
+    "format": [sys.executable, "-m", "ruff", "format", "--check", "--quiet"],
+    "import contracts": [str(Path(sys.executable).parent / "lint-imports"), "--no-logo"],
+}
+"""The title and the command of each static check of ``make test``."""
+SLOW_CHECKS = {
+    "types": [sys.executable, "-m", "mypy", "--no-error-summary"],
+    "generated code": [sys.executable, "-m", "scripts.generate", "--check"],
+}
+"""The static checks of ``make test-slow``. mypy needs every package that a test, an example or a script imports."""
 
-def list_static_checks() -> list[tuple[str, list[str]]]:
-    """Return the title and the command of each static check."""
-    python = [sys.executable, "-m"]
-    return [
-        ("lint", [*python, "ruff", "check", "--quiet"]),
-        ("format", [*python, "ruff", "format", "--check", "--quiet"]),
-        ("types", [*python, "mypy", "--no-error-summary"]),
-        ("import contracts", [str(Path(sys.executable).parent / "lint-imports"), "--no-logo"]),
-        ("generated code", [*python, "scripts.generate", "--check"]),
-    ]
 
-
-def run_static_checks() -> bool:
+def run_static_checks(checks: dict[str, list[str]]) -> bool:
     """Run the static checks in order, print the output of those that fail, and return True if all of them pass."""
     has_passed = True
-    for title, command in list_static_checks():
+    for title, command in checks.items():
         started_at = time.monotonic()
         result = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
         verdict = "ok" if result.returncode == 0 else "FAILED"
@@ -74,8 +75,7 @@ def build_test_environment() -> dict[str, str]:
 
 def start_tests(marker: str, arguments: list[str], *, stdout: int | None = None) -> subprocess.Popen[bytes]:
     """Start pytest on the tests that the expression ``marker`` selects."""
-    # pytest-benchmark is disabled because it warns when tests run in parallel, and warnings are errors here.
-    command = [sys.executable, "-m", "pytest", "-p", "no:benchmark", "-m", marker]
+    command = [sys.executable, "-m", "pytest", "-m", marker]
     environment = build_test_environment()
     if has_memory_directory():
         environment.setdefault("TMPDIR", MEMORY_DIRECTORY)
@@ -83,16 +83,15 @@ def start_tests(marker: str, arguments: list[str], *, stdout: int | None = None)
     return subprocess.Popen([*command, *arguments], bufsize=0, cwd=ROOT, env=environment, stdout=stdout)
 
 
-def run_fast_tests_and_static_checks(arguments: list[str]) -> int:
+def run_tests_and_static_checks(marker: str, checks: dict[str, list[str]], arguments: list[str]) -> int:
     """Run both concurrently, and return 0 only if both pass."""
-    os.environ["TEST_NO_SKIPS"] = "1"
     options = [*PARALLEL_OPTIONS, *(["--color=yes"] if sys.stdout.isatty() else []), *arguments]
     with ThreadPoolExecutor(1) as executor:
-        static_checks = executor.submit(run_static_checks)
+        static_checks = executor.submit(run_static_checks, checks)
         if not arguments:
             # This caches the bytecode of the tests, which every worker would otherwise compile.
-            start_tests("not slow", ["--collect-only", "-qq"], stdout=subprocess.DEVNULL).wait()
-        with start_tests("not slow", options, stdout=subprocess.PIPE) as tests:
+            start_tests(marker, ["--collect-only", "-qq", "-n", "0"], stdout=subprocess.DEVNULL).wait()
+        with start_tests(marker, options, stdout=subprocess.PIPE) as tests:
             # The output of pytest waits in the pipe, so that it does not mix with that of the static checks.
             have_static_checks_passed = static_checks.result()
             assert tests.stdout is not None  # noqa: S101 - narrows the type
@@ -112,11 +111,11 @@ def main() -> int:
     parser.add_argument("arguments", nargs="*", help="arguments to pass to pytest")
     options = parser.parse_args()
     if options.tests == "fast":
-        return run_fast_tests_and_static_checks(options.arguments)
+        return run_tests_and_static_checks(FAST_TESTS, FAST_CHECKS, options.arguments)
     if options.tests == "slow":
         install_programs()
-        return start_tests("slow", [*PARALLEL_OPTIONS, *options.arguments]).wait()
-    return 0 if run_static_checks() else 1
+        return run_tests_and_static_checks("slow", SLOW_CHECKS, options.arguments)
+    return 0 if run_static_checks(FAST_CHECKS | SLOW_CHECKS) else 1
 
 
 if __name__ == "__main__":

@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
-import griffe
 
 from gossiper.cli.main import gossiper
 from gossiper_tools.kvstore.cli import kvstore
@@ -349,6 +348,8 @@ def write_api_pages(folder: Path, find: Callable[[str], Any]) -> None:
 
 def write_reference() -> None:
     """Generate the reference pages for commands, settings and the Python API."""
+    import griffe  # noqa: PLC0415 - the fast tests import this module, and `make test` does not install griffe
+
     loader = griffe.GriffeLoader(search_paths=[str(ROOT)])
     packages = {name: loader.load(name) for name in ("gossiper", "antientropy", "gossiper_tools", "peerkit")}
     loader.resolve_aliases()

@@ -12,9 +12,7 @@ from pathlib import Path
 
 import click
 import pytest
-from browser import open_in_browser
 from pages import ROOT
-from playwright.sync_api import expect
 
 from gossiper.cli.main import gossiper
 from gossiper_tools.kvstore.cli import kvstore
@@ -57,6 +55,9 @@ def test_navigation_reaches_every_page() -> None:
 
 @pytest.mark.timeout(300)
 def test_site_builds_and_loads_no_external_resources(chromium: str) -> None:
+    from browser import open_in_browser
+    from playwright.sync_api import expect
+
     result = subprocess.run([sys.executable, "-m", "scripts.docs"], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     site = ROOT / "build" / "site"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import io
 import json
 import os
@@ -244,11 +245,15 @@ async def test_unencodable_characters_are_escaped(
     assert written.getvalue().endswith(b" changed city=\\u0141\xf3d\\u017a\n")
 
 
-@pytest.mark.skipif(not Path("/dev/full").exists(), reason="requires /dev/full, which only Linux has")
+class FullFile(io.BytesIO):
+    def write(self, _data: object, /) -> int:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+
 async def test_full_disk_drops_lines_and_is_logged_once(
     replace_stdout: Callable[[io.TextIOWrapper], None], caplog: pytest.LogCaptureFixture
 ) -> None:
-    replace_stdout(Path("/dev/full").open("w"))  # noqa: SIM115, ASYNC230 - closed by the fixture
+    replace_stdout(io.TextIOWrapper(FullFile()))
     output = EventWriter(as_json=True)
     for _ in range(3):
         await output.write_event({"event": "missed", "count": 1})

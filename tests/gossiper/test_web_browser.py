@@ -17,6 +17,8 @@ from gossiper.testing import BlockingCluster
 from gossiper.web import WebPage
 from peerkit.http import WebListener
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def browser_tab(chromium: str) -> Iterator[Page]:

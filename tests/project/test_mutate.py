@@ -7,6 +7,8 @@ import pytest
 from scripts.mutate import ROOT, TARGETS, list_test_files
 from scripts.mutation.mutants import generate_mutants, sample_mutants
 
+pytestmark = pytest.mark.slow
+
 SOURCE = """\
 LIMIT = 3
 

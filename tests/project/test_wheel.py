@@ -143,19 +143,20 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 Install = Callable[..., Installation]
 
 
-@pytest.fixture(scope="module")
-def install(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Install:
-    """Return a function that installs the wheel and extras with uv, which can select the lowest versions."""
+def run_uv(*arguments: str) -> None:
     # uv does not read pip's configuration, so pass on the settings of a private index.
     settings = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
     names = {"index-url": "UV_DEFAULT_INDEX", "cert": "SSL_CERT_FILE"}
     pairs = re.findall(r"(?m)^(\S+)\.(index-url|cert)='(.+)'$", settings)
     variables = {names[key]: value for section, key, value in sorted(pairs, key=lambda pair: pair[0] == ":env:")}
+    command = [find_uv_bin(), "--no-config", *arguments]
+    result = subprocess.run(command, env=variables | os.environ, text=True, capture_output=True, check=False)
+    assert result.returncode == 0, f"uv failed: {result.stderr}"
 
-    def run_uv(*arguments: str) -> None:
-        command = [find_uv_bin(), "--no-config", *arguments]
-        result = subprocess.run(command, env=variables | os.environ, text=True, capture_output=True, check=False)
-        assert result.returncode == 0, f"uv failed (check the network connection): {result.stderr}"
+
+@pytest.fixture(scope="module")
+def install(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Install:
+    """Return a function that installs the wheel and extras with uv, which can select the lowest versions."""
 
     def install(resolution: str, *extras: str) -> Installation:
         directory = tmp_path_factory.mktemp("venv")
@@ -194,6 +195,11 @@ def test_source_distribution_can_run_the_tests_and_has_no_caches(wheel: Path) ->
     assert {"Makefile", "CHANGELOG.md", "proto", "scripts", "tests", "docs", ".ci", ".github"} <= top_level_names
     assert not top_level_names & {".venv", "build", "dist", ".hypothesis"}
     assert not any("__pycache__" in parts for parts in paths)
+
+
+def test_pinned_tools_are_compatible_with_every_extra() -> None:
+    """``uv run`` resolves all groups and extras together, for every supported Python, before it runs anything."""
+    run_uv("lock", "--dry-run", "--upgrade", f"--project={ROOT}", f"--python={sys.executable}")
 
 
 def test_every_floor_can_be_installed(lowest: Installation) -> None:

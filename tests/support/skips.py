@@ -1,7 +1,6 @@
 """A pytest plugin that finds the programs which ``make test-slow`` installs, and can forbid skipped tests.
 
-If ``TEST_NO_SKIPS`` is set, a test or a module that would be skipped fails instead. ``make test``, ``make soak`` and CI
-set it.
+If ``TEST_NO_SKIPS`` is set, a test or a module that would be skipped fails instead. ``make soak`` and CI set it.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ def find_program(name: str) -> str:
 def _fail_if_skipped(report: _Report) -> _Report:
     if _ARE_SKIPS_FORBIDDEN and report.skipped and isinstance(report.longrepr, tuple):  # An xfail has no tuple.
         report.outcome = "failed"
-        report.longrepr = f"{report.longrepr[2]} (a skip is a failure in `make test`, `make soak` and CI)"
+        report.longrepr = f"{report.longrepr[2]} (a skip is a failure in `make soak` and CI)"
     return report
 
 

@@ -226,12 +226,17 @@ def test_full_disk_leaves_the_files_unchanged(tmp_path: Path, monkeypatch: pytes
 def test_file_is_synced_before_it_is_renamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[str] = []
     replace = Path.replace
-    monkeypatch.setattr(os, "fsync", lambda fd: steps.append("fsync " + Path(f"/proc/self/fd/{fd}").readlink().name))
+
+    def recording_fsync(descriptor: int) -> None:
+        paths = (tmp_path, *tmp_path.iterdir())
+        steps.extend(f"fsync {path.name}" for path in paths if os.path.samestat(path.stat(), os.fstat(descriptor)))
 
     def recording_replace(self: Path, target: Path) -> Path:
         steps.append(f"rename {self.name}")
         return replace(self, target)
 
+    monkeypatch.delattr("fcntl.F_FULLFSYNC", raising=False)  # macOS would use it instead of fsync.
+    monkeypatch.setattr(os, "fsync", recording_fsync)
     monkeypatch.setattr(Path, "replace", recording_replace)
     write_member_files(tmp_path)
     assert steps[:3] == [

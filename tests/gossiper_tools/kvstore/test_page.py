@@ -14,6 +14,8 @@ import pytest
 from browser import open_in_browser
 from playwright.sync_api import expect
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def local_cluster() -> Iterator[str]:

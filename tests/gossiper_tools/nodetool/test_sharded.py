@@ -18,9 +18,7 @@ from unittest.mock import AsyncMock
 import grpc.aio
 import pytest
 import yaml
-from browser import open_in_browser
 from commands import CommandResult, run_nodetool
-from playwright.sync_api import expect
 from raw_channels import open_member_channel
 
 from antientropy import ClusterError, MemoryRowStore, RepairState, SchedulerSettings, ShardedNode
@@ -433,6 +431,9 @@ async def test_handoff_to_a_full_disk_names_the_cause_on_both_nodes(
 async def test_netstats_cleanup_and_the_page_show_the_rate_and_the_remaining_time(
     chromium: str, cluster: Cluster
 ) -> None:
+    from browser import open_in_browser
+    from playwright.sync_api import expect
+
     (node,) = await cluster.start(1, 1)
     await cluster.prepare_slow_copy()
     other = await cluster.add(None)
@@ -518,6 +519,9 @@ async def test_recreate_fails_while_the_rows_cannot_be_read(cluster: Cluster) ->
 
 @pytest.mark.slow
 async def test_page_shows_partitions_and_follows_a_handoff(chromium: str, cluster: Cluster) -> None:
+    from browser import open_in_browser
+    from playwright.sync_api import expect
+
     (node,) = await cluster.start(1, 1)
     loop = asyncio.get_running_loop()
 

@@ -77,7 +77,7 @@ def test_memory_grows_with_the_history_and_not_with_the_window_size() -> None:
 @pytest.mark.parametrize(("mean", "deviation"), [(1.0, 0.2), (1.02, 0.01)])
 @pytest.mark.parametrize("silence_seconds", [0.5, 1.0, 1.9, 3.7, 20.0, 300.0])
 def test_models_match_scipy_distributions(mean: float, deviation: float, silence_seconds: float) -> None:
-    from scipy import stats  # The import is slow, and every worker collects this file.
+    from scipy import stats  # `make test` collects this file, and does not install SciPy.
 
     window = build_window(*[mean + deviation, mean - deviation] * 50, size=100)
     for model, distribution in (
