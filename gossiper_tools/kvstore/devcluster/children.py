@@ -156,6 +156,7 @@ def reserve_port(port: int = 0) -> Iterator[int]:
         with _create_reusable_socket() as probe:
             try:
                 probe.bind(address)
+                probe.listen()
             except OSError:
                 reservation.close()
         yield address[1]
