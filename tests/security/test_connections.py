@@ -18,6 +18,7 @@ import grpc
 import grpc.aio
 import pytest
 from certificates import open_raw_channel
+from namespaces import require_loopback_network
 from tls_peers import (
     CALL_ERRORS,
     CALLERS,
@@ -173,6 +174,7 @@ async def test_client_reaches_servers_behind_a_load_balancer(world: World, calle
 async def test_host_name_is_served_by_its_first_acceptable_address(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    require_loopback_network()
     good = await world.serve(world.issue(hosts=["*.kvstore.svc"]), "127.0.0.4:0")
     port = good.endpoint.rpartition(":")[2]
     bad = await world.serve(world.issue("spiffe://bank/node/a", ["*.kvstore.svc"]), f"127.0.0.3:{port}")

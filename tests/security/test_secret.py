@@ -20,7 +20,7 @@ import pytest
 from commands import run_nodetool
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
-from namespaces import require_isolation
+from namespaces import require_isolation, require_loopback_network
 
 import antientropy
 from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService, Row, listen, new_server
@@ -342,6 +342,7 @@ def test_command_prints_a_new_valid_secret(capsys: pytest.CaptureFixture[str]) -
 
 
 async def test_member_returns_at_another_address(seed: AsyncGossiper, start: Start, tmp_path: Path) -> None:
+    require_loopback_network()
     member = await start(seed.endpoint, secret=SECRET, data_dir=tmp_path)
     await wait_until_connected(seed, member)
     await member.stop()

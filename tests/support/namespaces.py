@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import subprocess
 from pathlib import Path
 from typing import Final
@@ -29,6 +30,14 @@ def require_isolation() -> list[str]:
     if not shutil.which("unshare") or subprocess.run([*_PREFIX, "true"], check=False).returncode:
         pytest.skip("this test needs unshare, ip and network namespaces")
     return list(_PREFIX)
+
+
+def require_loopback_network() -> None:
+    """Skip the test if 127.0.0.1 is the only IPv4 loopback address, as on macOS."""
+    try:
+        socket.create_server(("127.0.0.2", 0)).close()
+    except OSError:
+        pytest.skip("this test needs several loopback addresses, which only Linux has by default")
 
 
 def require_read_only(directory: Path) -> list[str]:

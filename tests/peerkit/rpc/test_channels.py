@@ -13,6 +13,7 @@ from unittest.mock import AsyncMock, Mock
 import grpc.aio
 import pytest
 from interleaving import interleave
+from namespaces import require_loopback_network
 
 from peerkit.rpc import blocking_channel
 from peerkit.rpc.channels import Channels, ListenError, PortInUseError, listen, new_server
@@ -46,6 +47,7 @@ async def test_bind_errors_name_the_endpoint_and_the_cause(bind: Listen) -> None
 
 
 async def test_host_name_is_bound_on_all_of_its_local_addresses(bind: Listen, monkeypatch: pytest.MonkeyPatch) -> None:
+    require_loopback_network()
     addresses = ["127.0.0.1", "192.0.2.1", "127.0.0.2"]
 
     async def getaddrinfo(*_: object, **__: object) -> list[Any]:
