@@ -51,6 +51,7 @@ def test_write_without_a_quorum_is_detected(monkeypatch: pytest.MonkeyPatch) -> 
     assert_detected("not_durable", store=True, seconds=STORE_SECONDS)
 
 
+@pytest.mark.slow
 def test_read_without_a_quorum_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(View, "is_read_quorum", lambda view, host_ids: not view.complete.isdisjoint(host_ids))
     assert_detected("not_linearizable", "version_regressed", store=True, seconds=STORE_SECONDS)
@@ -95,6 +96,7 @@ def test_store_that_drops_too_many_rows_is_detected(monkeypatch: pytest.MonkeyPa
     assert_detected("lost_row", store=True, seconds=STORE_SECONDS)
 
 
+@pytest.mark.slow
 def test_store_that_ignores_fencing_tokens_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     write = Tenures.write
 

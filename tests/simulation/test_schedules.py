@@ -8,12 +8,14 @@ from gossiper.testing import Crossing, Fault, FaultKind
 from tests.simulation.schedules import MODES, OracleError, Schedule
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("seed", range(4))
 def test_cluster_comes_to_rest_and_convicts_no_healthy_member(seed: int, mode: str) -> None:
     Schedule(seed, mode).run()
 
 
+@pytest.mark.slow
 def test_schedule_is_reproducible() -> None:
     first, second = Schedule(0, "monitors"), Schedule(0, "monitors")
     first.run()
@@ -21,6 +23,7 @@ def test_schedule_is_reproducible() -> None:
     assert first.history == second.history
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lost_messages", "reason"), [(300, "healthy_convicted"), (10**9, "views")])
 def test_oracle_detects_outage_that_is_not_in_the_schedule(lost_messages: int, reason: str) -> None:
     schedule = Schedule(1, "monitors")

@@ -49,6 +49,7 @@ def assert_no_violation(options: Options) -> dict[str, int]:
     return result.counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_shared_map_converges_after_faults(seed: int) -> None:
     assert_no_violation(Options(seed=seed, map=True))
@@ -59,6 +60,7 @@ def test_gossipers_converge_after_faults(seed: int) -> None:
     assert_no_violation(Options(seed=seed))
 
 
+@pytest.mark.slow
 def test_store_is_linearizable_and_comes_to_rest() -> None:
     covered: set[str] = set()
     for seed in STORE_SEEDS:
@@ -69,6 +71,7 @@ def test_store_is_linearizable_and_comes_to_rest() -> None:
         assert "stopped while misconfigured" in covered, "no seed reaches the race of a wipe and a wrong factor"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [pytest.param(LEADER_SEEDS[0], marks=pytest.mark.slow), *LEADER_SEEDS[1:]])
 def test_leadership_is_fenced_available_and_recovers(seed: int) -> None:
     counts = assert_no_violation(Options(seed=seed, leaders=True, seconds=30))
@@ -77,6 +80,7 @@ def test_leadership_is_fenced_available_and_recovers(seed: int) -> None:
     assert ("replaced" in counts) == (seed == LEADER_SEEDS[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", JOB_SEEDS)
 def test_job_completes_each_period_once_within_its_attempts(seed: int) -> None:
     counts = assert_no_violation(Options(seed=seed, schedules=True, seconds=JOB_SECONDS))

@@ -77,6 +77,7 @@ class Gate:
         monkeypatch.setattr(node.service.peer_service, "response_stream", respond)
 
 
+@pytest.mark.slow
 async def test_requested_partitions_are_copied(open_store: Callable[..., Store]) -> None:
     source, target = open_store(), open_store()
     large_rows = [Row(b"large%d" % number, 1, bytes(limits.VALUE_BYTES_MAX)) for number in range(9)]

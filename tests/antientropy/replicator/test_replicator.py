@@ -102,6 +102,7 @@ FIELDS = st.sampled_from(["", b"", "1", b"1", 1, -(2**70), "é", b"\xff"])
 CONTENTS = st.dictionaries(FIELDS, st.tuples(st.sampled_from([0, 1, 2**64 - 1]), st.none() | FIELDS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_collisions", [False, True])
 @settings(max_examples=40)
 @given(st.lists(CONTENTS, min_size=2, max_size=4))
@@ -424,6 +425,7 @@ def test_replica_is_repaired_soon_after_it_appears(absence: str, index: int) -> 
         await cluster.wait_until(lambda: absent.rows == number_rows(3), timeout_seconds=20)
 
 
+@pytest.mark.slow
 def test_rollout_keeps_the_minimum_distance() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:

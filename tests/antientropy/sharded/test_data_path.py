@@ -105,6 +105,7 @@ async def test_rule_1_coordinator_that_has_not_learned_of_a_new_holder_cannot_wr
         assert (await cluster.read_locally(3, key)).value == b"kept"
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_rule_2_write_counts_the_nodes_that_are_filling(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -236,6 +237,7 @@ async def found_two_clusters(cluster: ShardedCluster) -> None:
     cluster.truth = {KEY: Row(KEY, await cluster[1].put(KEY, b"value"), b"value")}
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_cluster_without_rows_joins_the_other_one_even_if_it_is_older(cluster: ShardedCluster) -> None:
     await found_two_clusters(cluster)
@@ -306,6 +308,7 @@ async def test_reads_avoid_a_replica_that_is_only_somewhat_slow(cluster: Sharded
 # --- catching up ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["crash", "partition", "failed writes"])
 @pytest.mark.parametrize("is_scheduled", [True, False])
 @in_cluster
@@ -375,6 +378,7 @@ async def test_start_that_fails_does_not_hide_a_backup_from_the_next_one(cluster
     assert (await cluster.read_locally(1, KEY)).deleted
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_backups_from_before_the_cluster_grew_do_not_vouch_for_each_other(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -398,6 +402,7 @@ async def test_backups_from_before_the_cluster_grew_do_not_vouch_for_each_other(
     assert [await cluster[1].get(other) for other in KEYS if other != key] == [b"value"] * len(set(KEYS) - {key})
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_node_that_was_left_out_of_a_recreation_cannot_undo_later_writes(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -515,6 +520,7 @@ async def test_new_nodes_that_disagree_about_the_factor_create_no_cluster(cluste
 # --- requests ---
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_batches_and_scans_span_partitions_and_messages(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(5)

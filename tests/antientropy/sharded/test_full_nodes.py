@@ -28,6 +28,7 @@ async def start_decommission(cluster: ShardedCluster, number: int) -> None:
         await cluster[number].decommission(timeout_seconds=1)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_full_node_that_missed_writes_leaves_and_passes_on_its_rows(
     cluster: ShardedCluster, caplog: pytest.LogCaptureFixture
@@ -47,6 +48,7 @@ async def test_full_node_that_missed_writes_leaves_and_passes_on_its_rows(
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_deletes_that_a_leaving_node_missed_survive_a_cancelled_decommission(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)
@@ -63,6 +65,7 @@ async def test_deletes_that_a_leaving_node_missed_survive_a_cancelled_decommissi
         assert all(row.deleted for row in store.scan())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["write_metadata", "drop_range"])
 @in_cluster
 async def test_node_that_is_too_full_to_leave_is_removed_as_advised(cluster: ShardedCluster, method: str) -> None:
@@ -85,6 +88,7 @@ async def test_decommission_that_cannot_be_saved_names_the_way_out(cluster: Shar
         await cluster[4].decommission()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("methods", [ROW_METHODS, ("write_metadata",)])
 @in_cluster
 async def test_full_node_that_stays_is_named_until_it_has_room(

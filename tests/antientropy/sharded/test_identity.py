@@ -43,6 +43,7 @@ def list_gossiped_members(nodes: Machines, number: int) -> list[str]:
     return [view.endpoint for view in nodes[number].gossiper.members() if view.status not in {"LEFT", "removed"}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missing", ["", "gossip", "rows"])
 @on_machines
 async def test_copies_of_running_nodes_are_rejected_and_change_nothing(nodes: Machines, missing: str) -> None:
@@ -68,6 +69,7 @@ async def test_copies_of_running_nodes_are_rejected_and_change_nothing(nodes: Ma
     await assert_are_the_members(nodes, 1, 2, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_saved_peers", [True, False])
 @pytest.mark.parametrize("unreachable", [[3], [1, 2]], ids=["original", "peers"])
 @on_machines
@@ -99,6 +101,7 @@ async def test_original_can_restart_while_a_copy_is_starting(nodes: Machines) ->
     await assert_are_the_members(nodes, 1, 2, 3)
 
 
+@pytest.mark.slow
 @on_machines
 async def test_backup_can_be_tested_under_another_cluster_name(nodes: Machines) -> None:
     await create_cluster(nodes)
@@ -112,6 +115,7 @@ async def test_backup_can_be_tested_under_another_cluster_name(nodes: Machines) 
     await assert_are_the_members(nodes, 1, 2, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["stop", "crash"])
 @on_machines
 async def test_nodes_can_move_and_take_each_others_addresses(nodes: Machines, ending: str) -> None:
@@ -123,6 +127,7 @@ async def test_nodes_can_move_and_take_each_others_addresses(nodes: Machines, en
     assert len(list_gossiped_members(nodes, 1)) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["copy", "assassination"])
 @on_machines
 async def test_end_of_a_former_address_does_not_remove_the_member(nodes: Machines, ending: str) -> None:
@@ -141,6 +146,7 @@ async def test_end_of_a_former_address_does_not_remove_the_member(nodes: Machine
     await assert_are_the_members(nodes, 1, 2, 13)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_successor_running", [True, False])
 @on_machines
 async def test_unreachable_node_yields_only_to_a_running_successor(nodes: Machines, is_successor_running: bool) -> None:
@@ -156,6 +162,7 @@ async def test_unreachable_node_yields_only_to_a_running_successor(nodes: Machin
     assert bool(nodes[3].failure) == is_successor_running
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reaches_member", [True, False])
 @on_machines
 async def test_new_node_cannot_advertise_the_address_of_a_running_member(nodes: Machines, reaches_member: bool) -> None:
@@ -167,6 +174,7 @@ async def test_new_node_cannot_advertise_the_address_of_a_running_member(nodes: 
     await assert_are_the_members(nodes, 1, 2, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["", "cut off from the new node", "accepts no calls"])
 @on_machines
 async def test_running_member_is_not_replaced(nodes: Machines, obstacle: str) -> None:
@@ -218,6 +226,7 @@ async def test_former_member_returns_only_with_rejoin_and_without_rows(nodes: Ma
     await assert_are_the_members(nodes, 1, 2, 3, 4)
 
 
+@pytest.mark.slow
 @on_machines
 async def test_decommissioned_node_needs_rejoin_even_if_it_is_alone(nodes: Machines) -> None:
     await nodes.found(4)

@@ -139,6 +139,7 @@ async def test_removal_through_gossip_alone_reaches_the_roster(cluster: ShardedC
     assert cluster.host_id(2) in cluster[3].roster.removed
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_new_node_fills_from_a_read_quorum_while_a_holder_is_down(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)

@@ -83,6 +83,7 @@ def run_on_copy(path: Path, data: bytes, operation: Operation) -> object:
         return StoreCorruptError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "flips"), [(b"rows", 60), (b"tombstones", 10), (b"metadata", 5)])
 def test_flipped_bit_never_causes_a_wrong_answer(
     original: Path, name: bytes, flips: int, monkeypatch: pytest.MonkeyPatch

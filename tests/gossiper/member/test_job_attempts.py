@@ -80,6 +80,7 @@ async def test_job_that_kills_its_member_gets_three_attempts(
     assert cluster.nodes[0].jobs()[0].overdue_seconds > 290
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_periodic", [True, False])
 @cluster_of(7)
 async def test_frequent_job_that_kills_its_member_is_slowed_down(cluster: Members, *, is_periodic: bool) -> None:
@@ -381,6 +382,7 @@ async def test_crashed_attempt_is_reported_as_lost_under_a_leader_without_the_jo
         assert (report.outcome, report.overdue_seconds > 30) == ("lost", is_periodic)
 
 
+@pytest.mark.slow
 @cluster_of(4)
 @pytest.mark.parametrize("does_crash", [False, True])
 async def test_old_and_new_members_report_the_next_period_whatever_happens_to_the_attempts(
@@ -499,6 +501,7 @@ async def split_in_half(cluster: Members, leader: AsyncGossiper, seconds: float)
     cluster.network.heal_all()
 
 
+@pytest.mark.slow
 @cluster_of(0)
 @pytest.mark.parametrize("seconds", [8, 12, 25])
 @pytest.mark.parametrize("size", [2, 4])

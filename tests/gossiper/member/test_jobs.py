@@ -36,6 +36,7 @@ def get_leader(cluster: Members, role: str = "job") -> AsyncGossiper:
     return member
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_clean", [True, False])
 @cluster_of(3)
 async def test_periodic_job_runs_once_per_period_while_leaders_change(cluster: Members, *, is_clean: bool) -> None:

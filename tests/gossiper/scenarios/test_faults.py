@@ -46,6 +46,7 @@ def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 # -- a single bridge --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "bridge_index", "seconds"),
     [

@@ -200,6 +200,7 @@ async def test_new_node_can_reuse_former_address_of_member(cluster: Members, sce
         await cluster.wait_for_view(NEW_ENDPOINT, "alive", within_seconds=200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("detection", ["monitors", "heartbeats"])
 @pytest.mark.parametrize("host_id", [None, str(uuid.UUID(int=5))])
 @pytest.mark.parametrize(

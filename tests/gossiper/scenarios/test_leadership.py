@@ -141,6 +141,7 @@ async def assert_majority_keeps_leader(
         await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [3, 5, 7, 20, 100])
 @pytest.mark.parametrize("minority_size", [1, 3])
 @cluster_of(7, metadata=WORKERS)
@@ -157,6 +158,7 @@ async def test_larger_side_keeps_its_leader(cluster: Members, minority_size: int
     assert list_named(cluster) == {(leader.endpoint, token)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [1, 9, 12])
 @pytest.mark.parametrize("minority_size", [1, 2])
 @cluster_of(0, metadata=WORKERS)
@@ -218,6 +220,7 @@ async def test_leader_on_the_smaller_side_resigns_and_does_not_return(cluster: M
     await assert_leader_stays(cluster, cluster.node(claim.endpoint), claim.token, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_leader", [True, False])
 @cluster_of(5, metadata=WORKERS)
 async def test_survivors_lead_a_minute_after_most_hosts_are_lost(cluster: Members, *, keeps_leader: bool) -> None:
@@ -248,6 +251,7 @@ async def test_smaller_side_fills_no_vacancy_before_it_has_noticed_the_partition
     assert (await elect(cluster))[0] is other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [6, 15, 45, 90])
 @cluster_of(5, metadata=WORKERS)
 async def test_restart_on_the_smaller_side_neither_shortens_nor_extends_the_minute(
@@ -267,6 +271,7 @@ async def test_restart_on_the_smaller_side_neither_shortens_nor_extends_the_minu
     await cluster.heal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_restarted", [True, False])
 @cluster_of(7, metadata=WORKERS)
 async def test_first_replies_after_a_partition_do_not_elect_the_smaller_side(
@@ -305,6 +310,7 @@ async def test_leader_stays_when_all_followers_return_from_a_crash(cluster: Memb
     await assert_leader_stays(cluster, leader, token, 5)
 
 
+@pytest.mark.slow
 @cluster_of(7)
 async def test_candidate_that_reaches_most_members_only_through_a_relay_leads_after_a_minute(cluster: Members) -> None:
     candidate, _, flapping, *others = cluster.nodes
@@ -334,6 +340,7 @@ async def test_members_that_have_exited_do_not_count_against_the_rest(cluster: M
     assert len(list_claims(cluster)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_substitute", [True, False])
 @cluster_of(4)
 async def test_probation_gives_way_only_if_there_is_no_substitute(cluster: Members, *, has_substitute: bool) -> None:

@@ -75,6 +75,7 @@ async def test_paused_worker_finds_those_that_started_on_its_host_meanwhile(clus
     assert paused.is_alive(second.endpoint)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", [7002, 7009, 7014, 7019])
 @cluster_of(0)
 async def test_paused_worker_with_many_peers_searches_every_port_of_its_host(cluster: Members, port: int) -> None:

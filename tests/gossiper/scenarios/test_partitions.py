@@ -88,6 +88,7 @@ async def test_many_members_that_hang_simultaneously_are_convicted(cluster: Memb
     assert all(observer.is_alive(node.endpoint) for observer in live_nodes for node in live_nodes)
 
 
+@pytest.mark.slow
 @cluster_of(4)
 @pytest.mark.parametrize("order", list(itertools.permutations(range(4))))
 async def test_dead_member_is_convicted_although_only_one_survivor_reaches_both_others(

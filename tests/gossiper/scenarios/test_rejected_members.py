@@ -27,6 +27,7 @@ async def start_member_in_another_network(cluster: Members) -> AsyncGossiper:
     return await cluster.start_node("10.1.0.1:7000")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 12])
 @pytest.mark.parametrize("start_member", [start_member_from_the_future, start_member_in_another_network])
 @cluster_of(1)

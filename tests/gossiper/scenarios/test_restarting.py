@@ -255,6 +255,7 @@ async def test_unreachable_member_does_not_become_ready_through_a_new_generation
     assert not any(owner.is_local for owner in map(node.owner, map(str, range(100))) if owner)
 
 
+@pytest.mark.slow
 @cluster_of(2)
 @pytest.mark.parametrize("status", ["BOOT", "NORMAL"])
 async def test_member_that_died_early_is_not_forgotten_and_learned_again(cluster: Members, status: str) -> None:

@@ -21,6 +21,7 @@ async def count_calls(cluster: Members, seconds: float) -> Counter[str]:
     return Counter(call.args[1] for call in spy.call_args_list)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 @cluster_of(0, seeds=(SEED,))
 async def test_stopped_members_are_rarely_called_and_do_not_hide_a_lost_one(cluster: Members, restarts: bool) -> None:
@@ -55,6 +56,7 @@ async def test_stopped_member_that_returns_is_found_although_all_that_it_knows_a
     await cluster.wait_until(lambda: survivor.is_alive(PEER), 100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [SEED, "seed.invalid:7000"])
 @cluster_of(0, data_dir=None)
 async def test_stopped_seed_that_restarts_alone_is_found_before_it_leads(cluster: Members, name: str) -> None:

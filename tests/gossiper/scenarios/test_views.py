@@ -19,6 +19,7 @@ async def start_nodes(cluster: MemoryCluster, count: int) -> list[AsyncGossiper]
     return nodes
 
 
+@pytest.mark.slow
 @DETECTORS
 @pytest.mark.parametrize(("join_seconds", "is_killed"), [(20, True), (6, True), (20, False)])
 def test_newcomers_do_not_bring_back_a_forgotten_member(

@@ -709,6 +709,7 @@ async def test_wait_for_peer_index_rebuild_times_out(
         assert cluster.count_resources() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sender", [0, 1])
 @pytest.mark.usefixtures("small_row_lists")
 @patch.object(limits, "PASS_ROWS_MAX", 200)
