@@ -15,6 +15,8 @@ import pytest
 from browser import open_in_browser
 from playwright.sync_api import expect
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def local_cluster(*options: str) -> Iterator[dict[str, Any]]:
