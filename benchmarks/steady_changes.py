@@ -123,7 +123,7 @@ def main() -> None:
         case = run(measure(options.nodes, period, variant))
         cases.append({"change_seconds": period, "variant": variant} | case)
         traffic = format_compression(case["bytes"], case["gzip_bytes"])
-        rows.append([title, traffic, f"{case['median_seconds']:.1f} / {case['max_seconds']:.1f}"])
+        rows.append([title, traffic, f"{case['median_seconds']:.2f} / {case['max_seconds']:.2f}"])
     header = [f"{options.nodes:,} members", "per member and second", "reaches all: median / max, s"]
     print_result({"nodes": options.nodes, "cases": cases}, format_table(header, rows), as_json=options.json)
 
