@@ -289,8 +289,8 @@ class ShardedRepairAdmin(RepairAdmin):
             await super()._cancel_repair(repair_id)
 
 
-def build_ring_overview(node: AdministeredNode) -> dict[str, object]:
-    """Return JSON-compatible data about the partitions of each member for the status page."""
+def build_ring_overview(node: AdministeredNode, blocker: str) -> dict[str, object]:
+    """Return JSON-compatible data about the partitions of each member, and ``blocker``, for the status page."""
     roster, handoff = node.roster, node.status()
     members = []
     for member in _list_members(roster):
@@ -310,7 +310,7 @@ def build_ring_overview(node: AdministeredNode) -> dict[str, object]:
         "replication_factor": roster.replication_factor,
         "members": members,
         "lost": roster.find_lost_partitions(),
-        "blocker": node.failure or handoff.blocker,
+        "blocker": node.failure or blocker,
         "rows_streamed": handoff.rows_streamed,
         "rows_dropped": handoff.rows_dropped,
         "rows_per_second": handoff.rows_per_second,

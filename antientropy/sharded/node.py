@@ -672,7 +672,7 @@ class ShardedNode:
             return asyncio.run_coroutine_threadsafe(build(), loop).result(_OVERVIEW_TIMEOUT_SECONDS)
 
         async def describe_ring() -> object:
-            return build_ring_overview(self)
+            return build_ring_overview(self, self._reporter.lasting_blocker)
 
         async def describe_repairs() -> object:
             cluster_repairs = self._repair_admin.list_cluster_repairs()

@@ -51,6 +51,8 @@ class Reporter:
         store: RowStore,
         service: RepairService,
     ) -> None:
+        self.lasting_blocker = ""
+        """The reason why the handoff has been blocked for longer than in a normal start, or an empty string."""
         self._ring = ring
         self._handoff = handoff
         self._replica = replica
@@ -77,9 +79,10 @@ class Reporter:
         self._blocked_since = (self._blocked_since or now) if status.blocker else None
         # Nodes wait briefly for each other in every start.
         is_blocked = self._blocked_since and now - self._blocked_since > _BLOCKED_INTERVALS_MAX * interval_seconds
-        if is_blocked:
+        self.lasting_blocker = status.blocker if is_blocked else ""
+        if self.lasting_blocker:
             self._log_limiter.log(logger, logging.WARNING, "blocked", "handoff is blocked: %s", status.blocker)
-        self._set_health(self._describe_health(failure, status.blocker if is_blocked else ""))
+        self._set_health(self._describe_health(failure))
         self._set_gauges(status)
         values = {JOINING_KEY: "1" if ring.is_joining else "0"}
         if now >= self._load_due_at and not failure:
@@ -89,7 +92,7 @@ class Reporter:
             await publish_changes(self._gossiper, values)
         await self._replica.probe_disk()
 
-    def _describe_health(self, failure: str | None, blocker: str) -> str:
+    def _describe_health(self, failure: str | None) -> str:
         """Return why this node is not ready, or an empty string if it is.
 
         A node that has started or lost rows is not ready until it has them. A rolling replacement would otherwise move
@@ -100,7 +103,7 @@ class Reporter:
             return _ERROR_PREFIX + error
         if not self._ring.is_joining:
             return ""
-        return _ERROR_PREFIX + blocker if blocker else _LOADING_REASON
+        return _ERROR_PREFIX + self.lasting_blocker if self.lasting_blocker else _LOADING_REASON
 
     def _set_health(self, reason: str) -> None:
         gossiper = self._gossiper

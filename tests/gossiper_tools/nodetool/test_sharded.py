@@ -520,6 +520,9 @@ async def test_recreate_fails_while_the_rows_cannot_be_read(cluster: Cluster) ->
 async def test_page_shows_a_repair_as_running_while_another_node_coordinates_a_part(
     chromium: str, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    from browser import open_in_browser
+    from playwright.sync_api import expect
+
     node, *others = await cluster.start(3, 2)
     has_reached_peer, may_continue = asyncio.Event(), asyncio.Event()
     run_repair = RepairService.repair
@@ -548,6 +551,24 @@ async def test_page_shows_a_repair_as_running_while_another_node_coordinates_a_p
     finally:
         may_continue.set()
         await repair
+
+
+@pytest.mark.parametrize(("interval_seconds", "is_shown"), [(0.1, True), (30.0, False)])
+async def test_page_warns_of_a_blocker_only_after_ten_intervals(
+    chromium: str, cluster: Cluster, interval_seconds: float, is_shown: bool
+) -> None:
+    from browser import open_in_browser
+    from playwright.sync_api import expect
+
+    node = await cluster.add(3, interval_seconds=interval_seconds)
+    await wait_until(lambda: node.status().blocker)
+
+    def watch() -> None:
+        with open_in_browser(chromium, f"http://{node.web_address}") as page:
+            expect(page.locator("#ring-summary")).not_to_be_empty()
+            expect(page.locator("#ring-warning")).to_be_visible(visible=is_shown)
+
+    await asyncio.to_thread(watch)
 
 
 @pytest.mark.slow
