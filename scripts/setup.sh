@@ -76,5 +76,9 @@ else
     pip install "pip>=25.1" # The first version that supports --group.
     pip install --editable . --group "$group"
 fi
+# The installation may have replaced the packages of groups that were installed for another pyproject.toml.
+for stamp in .venv/.installed-*; do
+    is_installed "${stamp#.venv/.installed-}" || rm -f "$stamp"
+done
 echo "$expected_stamp" | tee .venv/.installed-runtime > ".venv/.installed-$group"
 rm -f "$unfinished_marker"
