@@ -25,9 +25,14 @@ class GossipMembership:
         return self._gossiper.endpoint
 
     def list_replicas(self, keyspace: str) -> list[EndpointView]:
-        """Return the members that offer ``keyspace``, including those that have stopped or failed."""
+        """Return the members that offer ``keyspace``, including those that have stopped or failed.
+
+        A member that is known only from an earlier run has generation 0 and no metadata. It counts too, or a restart of
+        the others would let a repair complete without a crashed replica.
+        """
         key = build_replica_key(keyspace)
-        return [view for view in self._gossiper.members() if key in view.metadata and view.status not in GONE_STATUSES]
+        views = [view for view in self._gossiper.members() if view.status not in GONE_STATUSES]
+        return [view for view in views if key in view.metadata or not view.generation]
 
     def ranges(self, keyspace: str) -> list[ReplicatedRange]:
         """Return the full range. A stopped replica does not count, or repairs would be partial after scaling down."""

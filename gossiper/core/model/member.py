@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
 
-from gossiper.core.model.application_states import GONE_STATUSES, STOPPED_STATUSES, ApplicationState
+from gossiper.core.model.application_states import GONE_STATUSES, STOPPED_STATUSES, ApplicationState, Status
 from gossiper.core.model.events import EndpointView
 from gossiper.core.model.messages import EndpointState, GossipDigest, Liveness, States, VersionedValue
 
@@ -157,6 +157,8 @@ class Member:
     def build_view(self) -> EndpointView:
         """Return an immutable snapshot, without the deleted values."""
         values = {key: v for key, v in self.values.items() if not v.deleted}
+        if not self.generation and self.state is LivenessState.STOPPED:  # Only an earlier run has seen it stop.
+            values[ApplicationState.STATUS] = VersionedValue(0, f"{Status.SHUTDOWN},true")
         return EndpointView(
             self.endpoint,
             self.generation,

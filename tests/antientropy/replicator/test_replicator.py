@@ -363,6 +363,24 @@ def test_stopped_replica_is_named_and_a_failed_one_makes_the_repair_partial() ->
         await a.repair()
 
 
+@pytest.mark.parametrize("has_crashed", [True, False])
+def test_absent_replica_is_remembered_when_all_others_restart(has_crashed: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, c = await start(cluster, {}, {}, number_rows(1))
+        host_id = c.member.info().host_id
+        await (cluster.kill if has_crashed else cluster.stop)(c.member)
+        await cluster.converged()
+        for store in a, b:
+            await cluster.stop(store.member)
+        await asyncio.gather(*(cluster.restart(store.member) for store in (a, b)))
+        await cluster.wait_until(lambda: len(a.member.members(alive=True)) == 2)
+        result = await a.repair(RepairState.PARTIAL if has_crashed else RepairState.COMPLETED)
+        assert c.member.endpoint in result.message
+        a.member.remove(host_id)
+        assert c.member.endpoint not in (await a.repair()).message
+
+
 def test_forgotten_replica_no_longer_counts() -> None:
     async def scenario() -> None:
         async with MemoryCluster(forget_seconds=100) as cluster:
