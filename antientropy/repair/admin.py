@@ -52,7 +52,7 @@ _STATUS_CODES: Final = (
     (UnknownKeyspaceError, grpc.StatusCode.NOT_FOUND),
     (RepairRequestError, grpc.StatusCode.INVALID_ARGUMENT),
     (ServiceStoppedError, grpc.StatusCode.UNAVAILABLE),
-    (StoreError, grpc.StatusCode.FAILED_PRECONDITION),
+    (StoreError, grpc.StatusCode.ABORTED),
     (RepairError, grpc.StatusCode.ABORTED),
 )
 

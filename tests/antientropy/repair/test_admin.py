@@ -107,7 +107,7 @@ async def test_invalid_request_is_rejected_before_repair_starts(request_: pb.Rep
         (RepairRunningError("simulated failure"), Code.ABORTED),
         (RepairError("simulated failure"), Code.ABORTED),
         (ServiceStoppedError("simulated failure"), Code.UNAVAILABLE),
-        (StoreFullError("simulated failure"), Code.FAILED_PRECONDITION),
+        (StoreFullError("simulated failure"), Code.ABORTED),
     ],
 )
 async def test_repair_errors_map_to_status_codes(error: Exception, code: grpc.StatusCode) -> None:
