@@ -46,6 +46,9 @@ MEMBERS_RANGE: Final = range(5, 20_001)
 CHANGE_SECONDS_RANGE: Final = range(1, AGE_SECONDS[0] // 2 + 1)
 
 LEGEND: Final = f"""\
+With monitors, which is the default, each member streams its heartbeat to one peer. With heartbeats, all members gossip
+all heartbeats, as in Cassandra.
+
 Each cell gives the payload before → after gzip, without the headers of gRPC, TLS, TCP and IP. gossiper sends the
 second figure, because it compresses messages of {COMPRESSION_THRESHOLD_BYTES} bytes or more. Cassandra sends the first
 within a data center. Its second figure applies the same compression to its messages.
@@ -54,8 +57,8 @@ Modelled: the messages are real, but a model decides what differs between two no
 every member publishes `LOAD` at the given period, and changes spread only through digests. That is what gossiper does
 for its `quiet_keys`. Changes of other keys are also pushed, which costs more."""
 RECORDED_NOTE: Final = """\
-Recorded: Cassandra did not run here, so its figures are those of the stored run. Other sizes and periods require `java`
-and `mvn`."""
+Recorded: Cassandra did not run here, because that requires `java` and `mvn`. It appears only where the stored run has
+a figure, which is for 10, 100, 1,000 and 10,000 members, and for changes every 60 and 10 s."""
 
 
 class Scenario(NamedTuple):

@@ -70,7 +70,7 @@ def draw_digests(path: Path, cases: list[Json]) -> None:
     """Draw the cases of ``benchmarks.digests``, with one panel for each scenario."""
     scenarios = {case["scenario"]: case["unit"] for case in cases}
     row_count = (len(scenarios) + 1) // 2
-    with _open_figure(path, 9, 3 * row_count + 0.6) as figure:
+    with _open_figure(path, 9, 3 * row_count + 0.9) as figure:
         for number, (scenario, unit) in enumerate(scenarios.items(), 1):
             axes = figure.add_subplot(row_count, 2, number, sharey=figure.axes[0] if figure.axes else None)
             selected = [case for case in cases if case["scenario"] == scenario]
@@ -78,4 +78,7 @@ def draw_digests(path: Path, cases: list[Json]) -> None:
             _draw_lines(axes, series, suffix=", after gzip")
             _draw_lines(axes, group_by_peer(selected, "members", "bytes"), suffix=", before gzip", linestyle=":")
             _format_axes(axes, series, f"{scenario}\n({unit})", "Members", is_bytes=True)
-        figure.legend(*figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=2, frameon=False)
+        title = "gossiper sends the size after gzip, and Cassandra the size before"
+        figure.legend(
+            *figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=2, title=title, frameon=False
+        )
