@@ -377,6 +377,7 @@ def test_absent_replica_is_remembered_when_all_others_restart(has_crashed: bool)
         await cluster.wait_until(lambda: len(a.member.members(alive=True)) == 2)
         result = await a.repair(RepairState.PARTIAL if has_crashed else RepairState.COMPLETED)
         assert c.member.endpoint in result.message
+        await asyncio.sleep(10)  # A member that has just started refuses to remove a peer that it knows only from disk.
         a.member.remove(host_id)
         assert c.member.endpoint not in (await a.repair()).message
 
