@@ -320,10 +320,9 @@ async def test_removing_a_ca_shuts_its_certificates_out_on_open_connections(worl
 async def test_calls_of_other_callers_continue(world: World) -> None:
     server = world.issue()
     peer = await world.serve_checked("server", server)
-    denied, other = (
-        asyncio.create_task(ping_as(world.issue(uri), peer.endpoint, "/a/Hang"))
-        for uri in (CALLER_URI, "spiffe://shop/node/other")
-    )
+    denied = asyncio.create_task(ping_as(world.issue(CALLER_URI), peer.endpoint, "/a/Hang"))
+    await peer.hanging.wait()  # gRPC cannot send a status while the first response is in flight.
+    other = asyncio.create_task(ping_as(world.issue("spiffe://shop/node/other"), peer.endpoint, "/a/Hang"))
     await wait_until(lambda: len(peer.requests) == 2)
     write_deny_list(server, CALLER_URI)
     assert (await denied).startswith("PERMISSION_DENIED")

@@ -361,6 +361,7 @@ async def test_partial_failed_and_cancelled_outcomes(
         (RepairRequestError("no such peer"), 2, "{node}: no such peer"),
         (UnknownKeyspaceError("no such keyspace"), 2, "{node}: no such keyspace"),
         (RepairRunningError("another repair is running"), 1, "{node}: another repair is running"),
+        (StoreFullError("no space left"), 1, "{node}: no space left"),
     ],
 )
 async def test_rejected_repair_prints_one_line(repair: Run, error: Exception, status: int, line: str) -> None:
@@ -369,8 +370,8 @@ async def test_rejected_repair_prints_one_line(repair: Run, error: Exception, st
     result.assert_error(status, "rejected", line.format(node=f"127.0.0.1:{port}"))
 
 
-@pytest.mark.parametrize("error", [ServiceStoppedError("the node is shutting down"), StoreFullError("no space left")])
-async def test_node_failure_during_a_repair_points_to_the_history(repair: Run, error: Exception) -> None:
+async def test_node_failure_during_a_repair_points_to_the_history(repair: Run) -> None:
+    error = ServiceStoppedError("the node is shutting down")
     async with serve_node(FakeRepairService(updates=[STARTING], error=error)) as port:
         after_start = await repair(port)
     async with serve_node(FakeRepairService(updates=[], error=error)) as other_port:
