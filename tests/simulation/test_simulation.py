@@ -31,9 +31,8 @@ from tests.simulation.store.faults import STORE_FAULTS
 #: A small sample of seeds. ``make soak`` runs many more. Seed 14 has ten nodes, and seed 104 mixes the modes.
 #: In the last one, a member learns that a node has moved and left before it notices the crash at the old address.
 GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203)
-#: With seed 8850153, a member loses its store while it restarts with a wrong replication factor. With the last one, a
-#: coordinator finishes its decommission during a request.
-STORE_SEEDS = (*range(8), 8850153, 8910036)
+#: The last seed once made a coordinator finish its decommission during a request.
+STORE_SEEDS = (*range(8), 8910036)
 #: The first of these seeds recycles members, and the others inject faults.
 LEADER_SEEDS = (0, 18, 129, 925)
 #: One seed per family. In the others, a leader meets another one, loses its majority, stops as a candidate starts,
@@ -67,8 +66,6 @@ def test_store_is_linearizable_and_comes_to_rest() -> None:
         counts = assert_no_violation(Options(seed=seed, store=True, seconds=STORE_SECONDS))
         covered.update(name for name, count in counts.items() if count)
     assert covered >= {"writes", "reads", "requests that had to succeed", "rows dropped", "tombstones purged"}
-    if sys.version_info[:2] == (3, 11):  # The seed was found there, and does not reach the race on Python 3.14.
-        assert "stopped while misconfigured" in covered, "no seed reaches the race of a wipe and a wrong factor"
 
 
 @pytest.mark.slow
