@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from typing import Final
 from weakref import WeakSet
 
 from antientropy.core.hashing import token_of
 from antientropy.errors import ConfigError
-from gossiper import AsyncGossiper, Status
+from gossiper import AsyncGossiper, JoinError, Status
 
 #: The statuses of a former member. The gossiper's own set is internal, and this package uses only its public names.
 GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVED})
@@ -32,6 +33,15 @@ async def publish_changes(gossiper: AsyncGossiper, values: Mapping[str, str]) ->
     changes = {key: value for key, value in values.items() if view is None or view.get(key) != value}
     if changes:
         await gossiper.publish(changes)
+
+
+async def wait_for_join(gossiper: AsyncGossiper) -> None:
+    """Wait in an attachment until its member has joined or founded a cluster, however long that takes."""
+    while not gossiper.has_joined:
+        try:
+            await gossiper.wait_joined()
+        except JoinError:
+            await asyncio.sleep(gossiper.config.interval_seconds)
 
 
 def build_gossip_key(prefix: str, name: str) -> str:

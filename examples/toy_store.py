@@ -19,10 +19,11 @@ def merge(changes: list[tuple[str, int, str | None]]) -> None:
 def put(key: str, value: str | None) -> None:
     with lock:  # The new version exceeds the stored one, even if that came from a clock that is ahead.
         rows[key] = max(time.time_ns(), rows.get(key, (0,))[0] + 1), value
+        replicator.push([(key, *rows[key])])  # This never waits.
 
 
 g = Gossiper("toy")
-Replicator(g, "kv", lambda: [(key, *row) for key, row in rows.copy().items()], merge)
+replicator = Replicator(g, "kv", lambda: [(key, *row) for key, row in rows.copy().items()], merge)
 with g:
     for line in sys.stdin:
         match line.split():

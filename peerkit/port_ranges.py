@@ -1,8 +1,9 @@
-"""Derives the loopback ports of a cluster from its name, for its members and for ``nodetool --cluster``."""
+"""Derives the loopback ports of a cluster from its name, and formats ranges of ports, for members and nodetool."""
 
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterable
 from typing import Final
 
 #: The ports from which ranges are chosen. They are below the ephemeral ports of Linux (32768) and macOS (49152), which
@@ -20,3 +21,18 @@ def choose_ports(cluster_name: str, user_id: int) -> range:
     first_ports = DEFAULT_PORTS[::PORTS_PER_CLUSTER]
     first_port = first_ports[(zlib.crc32(cluster_name.encode()) + user_id) % len(first_ports)]
     return range(first_port, first_port + PORTS_PER_CLUSTER)
+
+
+def collapse_port_ranges(endpoints: Iterable[str]) -> list[str]:
+    """Return ``endpoints`` in their order, with each run of consecutive ports as ``host:first-last``."""
+    parts: list[str] = []
+    successor = run_start = ""
+    for endpoint in endpoints:
+        host, _, port = endpoint.rpartition(":")
+        if parts and endpoint == successor:
+            parts[-1] = f"{run_start}-{port}"
+        else:
+            parts.append(endpoint)
+            run_start = endpoint
+        successor = f"{host}:{int(port) + 1}" if port.isdecimal() else ""
+    return parts

@@ -16,10 +16,6 @@ class SkippedRow:
     reason: str
     """A printable predicate, such as "has 700,000 bytes, more than value_bytes_max (524,288)"."""
 
-    def describe(self, endpoint: str) -> str:
-        """Return a clause that names the row, the replica `endpoint` that skipped it, and the reason."""
-        return f"row {self.key!r} on {endpoint} {self.reason}"
-
 
 @dataclass(slots=True)
 class SkippedRows:

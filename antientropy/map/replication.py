@@ -34,7 +34,7 @@ from numpy.typing import NDArray
 from antientropy.core.diff.locator import LocateReply, Locator
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.errors import MapError, PeerMessageError
-from antientropy.gossip import GONE_STATUSES, build_gossip_key, publish_changes
+from antientropy.gossip import GONE_STATUSES, build_gossip_key, publish_changes, wait_for_join
 from antientropy.map.file import MapFile
 from antientropy.map.table import CHUNK_ROWS, MapTable, encode_entries, encode_key
 from antientropy.repair.rpc.codec import encode_tokens
@@ -45,7 +45,6 @@ from gossiper import (
     EndpointView,
     Gossiper,
     GossipError,
-    JoinError,
     LifecycleError,
     NotRunningError,
     PublishError,
@@ -347,12 +346,9 @@ class MapReplicator:
         """Wait for the join, copy the map, and let the member become ready."""
         interval_seconds = self._gossiper.config.interval_seconds
         with suppress(NotRunningError):  # The member has stopped, and is about to stop the map.
-            while not self._gossiper.has_joined:
+            if not self._gossiper.has_joined:
                 self._warn_of_lag("this member has not joined a cluster yet")
-                try:
-                    await self._gossiper.wait_joined()
-                except JoinError:
-                    await asyncio.sleep(interval_seconds)
+            await wait_for_join(self._gossiper)
             seconds = _FIRST_CALL_SECONDS
             while not await self._try_to_copy(seconds, report_progress):
                 seconds = _CALL_SECONDS

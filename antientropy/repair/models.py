@@ -166,6 +166,8 @@ class RepairUpdate:
         unheld_ranges: The requested tokens that were not repaired because this node is not one of their replicas.
         notes: Human-readable limitations of the result that are not faults.
         selected_ratio: The fraction of all tokens to which the result applies. Only the last update has it.
+        store_count: The number of stores that a ``Replicator`` has compared, including the coordinator's. Only the
+            last update of a completed or partial repair has it.
     """
 
     repair_id: str
@@ -181,6 +183,7 @@ class RepairUpdate:
     unheld_ranges: tuple[TokenRange, ...] = ()
     notes: tuple[str, ...] = ()
     selected_ratio: float | None = None
+    store_count: int | None = None
 
     @property
     def is_last(self) -> bool:
@@ -240,6 +243,7 @@ class RangeSummary:
         stalled: Whether the range has gone unrepaired for longer than the repair period allows.
         not_asked: The replicas whose history is missing because they are down or did not respond. One of them may have
             coordinated a more recent repair, or the only one.
+        incomplete: Whether a repair has not completed since ``repaired_at``. Only a ``Replicator`` reports this.
     """
 
     keyspace: str
@@ -250,6 +254,7 @@ class RangeSummary:
     due_at: float | None = None
     stalled: bool = False
     not_asked: tuple[str, ...] = ()
+    incomplete: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -399,7 +399,7 @@ class RepairService:
         return self._follow(keyspace, RepairOptions(), ranges, on_synced)
 
     async def _follow(
-        self, keyspace: str, options: RepairOptions, ranges: Sequence[SelectedRange], on_synced: RepairedCallback
+        self, keyspace: str, options: RepairOptions, ranges: Sequence[SelectedRange], on_synced: RepairedCallback | None
     ) -> AsyncGenerator[RepairUpdate, None]:
         repair = await self._create_repair(keyspace, options, ranges)
         repair.on_synced = on_synced

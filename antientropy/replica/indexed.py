@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import closing
 from types import TracebackType
@@ -31,8 +31,9 @@ from antientropy.core import hashing
 from antientropy.core.index import Index
 from antientropy.core.merkle import HashTree, Root, choose_depth, is_too_shallow
 from antientropy.core.range_roots import LiveIndex, RootsQuery
-from antientropy.core.rows import Changes, RowDigests
+from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.sketch import SketchBank
+from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import (
     BUCKET_LEVEL,
     BUCKET_RANGES,
@@ -45,6 +46,7 @@ from antientropy.core.tokens import (
 from antientropy.core.tombstones import find_expired, zero_versions
 from antientropy.errors import StoreClosedError, StoreError
 from antientropy.limits import PENDING_CHANGES_MAX
+from antientropy.replica.row_io import apply_rows
 from antientropy.replica.undo_log import UndoLog
 from antientropy.stores.base import RowReader, RowStore
 from peerkit.logs import get_logger
@@ -54,6 +56,8 @@ logger = get_logger(__name__)
 
 Arguments = TypeVarTuple("Arguments")
 Result = TypeVar("Result")
+ThreadRunner = Callable[..., Awaitable[int]]
+"""A coroutine function that calls its first argument with the others in a worker thread."""
 
 
 class ReplicaSnapshot:
@@ -532,7 +536,11 @@ class Replica:
             with closing(self.store.read()) as reader:
                 count_rows(reader.scrub(token_range))
 
-    def to_application_key(self, key: bytes) -> bytes:
+    async def apply_rows(self, rows: Sequence[Row], skipped: SkippedRows, run_in_thread: ThreadRunner) -> int:
+        """Store rows that a peer has sent, add the rejected ones to ``skipped``, and return the number of changes."""
+        return await run_in_thread(apply_rows, self.store, rows, skipped)
+
+    def to_application_key(self, key: bytes) -> str | bytes | int:
         """Return a stored key as the application knows it, for reports."""
         return key
 

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
+from typing import cast
 
-from antientropy.errors import StoreError
-from antientropy.replica.indexed import Replica
+from antientropy.core.rows import Row
+from antientropy.core.skipped_rows import SkippedRows
+from antientropy.errors import RowRejectedError, StoreError
+from antientropy.replica.indexed import Replica, ThreadRunner, in_thread
+from antientropy.stores.application import ApplicationStore, decode_field
 from antientropy.stores.scanned import NOT_SCANNED_MESSAGE, ScannedStore
 from antientropy.stores.spool import Spool
 
 
 class ScannedReplica(Replica):
-    """A replica that has rows and an index only from :meth:`scan` to :meth:`release`. All methods block."""
+    """A replica that has rows and an index only from :meth:`scan` to :meth:`release`."""
 
     is_scanned = True
 
-    def __init__(self, store: ScannedStore) -> None:
+    def __init__(self, application: ApplicationStore) -> None:
+        store = ScannedStore(application)
         super().__init__(store)
         self._scanned_store = store
         store.subscribe(self._record_changes)
@@ -35,26 +41,40 @@ class ScannedReplica(Replica):
         super().close()
         self._scanned_store.replace_copy(None)
 
-    def scan(self, count_rows: Callable[[int], None]) -> None:
+    async def scan(self, count_rows: Callable[[int], None]) -> None:
         """Replace the copy and the index with the application's current rows. No session may be open."""
-        spool = self._scanned_store.copy_rows(count_rows)
+        spool = await self._scanned_store.copy_rows(count_rows)
         try:
             # The worker thread keeps a rebuild of the old index from overtaking this one.
-            self._worker.submit(self._install, spool).result()
+            await in_thread(self._worker, self._install, spool)
         except BaseException:
             spool.close()
             raise
 
-    def release(self) -> None:
+    async def release(self) -> None:
         """Delete the copy and the index. No session may be open."""
-        self._worker.submit(self._install, None).result()
+        await in_thread(self._worker, self._install, None)
 
-    def check_rows(self, count_rows: Callable[[int], None]) -> None:
-        """Raise ``StoreError`` if the application's store lacks a row that was merged into it."""
-        self._scanned_store.check_rows(count_rows)
+    async def check_merged_rows(self, count_rows: Callable[[int], None]) -> None:
+        """Raise ``StoreError`` unless the application's store shows that its ``merge`` has worked."""
+        await self._scanned_store.check_merged_rows(count_rows)
 
-    def to_application_key(self, key: bytes) -> bytes:
-        """Return a key without the byte for its type."""
+    async def apply_rows(self, rows: Sequence[Row], skipped: SkippedRows, run_in_thread: ThreadRunner) -> int:
+        """Merge rows into the application's store. If it rejects them, try each half, down to single rows."""
+        try:
+            return await self._scanned_store.merge(rows)
+        except RowRejectedError as error:
+            if len(rows) == 1:
+                skipped.add(rows[0].token, rows[0].key, f"was rejected by the store: {error}")
+                return 0
+        middle = len(rows) // 2
+        count = await self.apply_rows(rows[:middle], skipped, run_in_thread)
+        return count + await self.apply_rows(rows[middle:], skipped, run_in_thread)
+
+    def to_application_key(self, key: bytes) -> str | bytes | int:
+        """Return a key with the type that the application gave it."""
+        with suppress(ValueError):  # A key that is too long has been truncated, perhaps within a character.
+            return cast("str | bytes | int", decode_field(key))
         return key[1:]
 
     def _install(self, spool: Spool | None) -> None:

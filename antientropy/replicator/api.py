@@ -1,117 +1,84 @@
-"""The public API for repairing an application's own store: ``Replicator`` and ``AsyncReplicator``.
+"""The public API for replicating an application's own store: ``Replicator`` and ``AsyncReplicator``.
 
-They run the ordinary repair service on the gossiper's port. :mod:`antientropy.stores.scanned` adapts the store,
-``replicas`` finds the other replicas, and ``triggers`` starts the automatic repairs.
+============  ==================================================================================
+Module        Purpose
+============  ==================================================================================
+``replicas``  finds the stores of a keyspace, and the members that serve each
+``pushes``    sends a write to the other stores immediately
+``status``    records through gossip that a repair is needed, for example because a push failed
+``triggers``  starts the first repair of a store, and each one that is due
+``service``   runs the ordinary repair on the gossiper's port, with one member of each store
+============  ==================================================================================
+
+:mod:`antientropy.stores.application` calls ``scan`` and ``merge``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import re
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, asynccontextmanager, suppress
-from dataclasses import replace
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
-from antientropy.errors import RepairRequestError, ServiceStoppedError, StoreError
-from antientropy.gossip import reserve_repair_service
+from antientropy.errors import ServiceStoppedError
+from antientropy.gossip import reserve_repair_service, wait_for_join
 from antientropy.repair.metrics import TEXTS
 from antientropy.repair.models import RepairUpdate
 from antientropy.repair.rpc import memory
 from antientropy.repair.rpc.transport import PeerTransport
-from antientropy.repair.service import RepairService
-from antientropy.replica.scanned import ScannedReplica
-from antientropy.replicator.replicas import GossipMembership, build_replica_key
-from antientropy.replicator.triggers import RepairTriggers
-from antientropy.stores.scanned import MergeFunction, ScanFunction, ScannedStore
-from gossiper import AsyncGossiper, Gossiper, Status
-from peerkit.rpc.admission import REPAIR_ADMIN
-from peerkit.rpc.lazy import add_lazy_service
-from peerkit.tasks import is_async_callable
+from antientropy.replicator.pushes import PushReceiver, PushSender, RowQueue, build_handler_name, encode_pushed_row
+from antientropy.replicator.replicas import Stores
+from antientropy.replicator.service import ReplicatorService
+from antientropy.replicator.status import SharedStatus
+from antientropy.replicator.triggers import RepairTriggers, finish_repair
+from antientropy.stores.application import ApplicationStore, MergeFunction, ScanFunction, is_async
+from gossiper import AsyncGossiper, Gossiper, LifecycleError
+from peerkit.logs import get_logger
 
-if TYPE_CHECKING:
-    import grpc.aio
+logger = get_logger(__name__)
 
 _KEYSPACE_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-#: The number of stopped replicas that a result names. Rollouts can leave hundreds within a day.
-_STOPPED_NAMED_MAX: Final = 10
+#: The length of the name of a store, which has room for a host name and a path. Every member gossips it.
+_STORE_NAME_BYTES_MAX: Final = 512
+#: Matches the password of a URL, or that of a connection string.
+_PASSWORD_PATTERN: Final = re.compile(r"://[^/:@]*:(?!\*\*\*@)[^@]+@|\b(password|pwd)\s*=", re.IGNORECASE)
 
 G = TypeVar("G", Gossiper, AsyncGossiper)
-
-
-class _Service(RepairService):
-    """A repair service whose results name the replicas that have stopped."""
-
-    def __init__(
-        self, gossiper: Gossiper | AsyncGossiper, stores: dict[str, ScannedStore], transport: PeerTransport | None
-    ) -> None:
-        self._gossiper, self._members = gossiper, GossipMembership(gossiper)
-        replicas = {keyspace: ScannedReplica(store) for keyspace, store in stores.items()}
-        super().__init__(replicas, self._members, transport=transport, get_credentials=lambda: gossiper.credentials)
-
-    def register(self, server: grpc.aio.Server) -> None:
-        super().register(server)
-        add_lazy_service(server, REPAIR_ADMIN, self._register_admin, lambda: self._is_started)
-
-    def _register_admin(self, server: grpc.aio.Server) -> None:
-        from antientropy.repair.admin import RepairAdmin  # noqa: PLC0415 - loaded on first use
-
-        RepairAdmin(self).register(server)
-
-    async def repair(self, keyspace: str, *arguments: Any, **options: Any) -> AsyncGenerator[RepairUpdate, None]:
-        self._check_started()
-        if not self._gossiper.has_joined:  # It would complete the repair as the only replica.
-            raise RepairRequestError(f"cannot repair, because {self._gossiper.not_ready_reason()}")
-        stopped = [
-            view.endpoint
-            for view in self._members.list_replicas(keyspace)
-            if view.status == Status.SHUTDOWN and view.endpoint != self._members.local_endpoint
-        ]
-        note = f"{len(stopped)} stopped replica(s) not repaired: {', '.join(stopped[:_STOPPED_NAMED_MAX])}"
-        async with aclosing(super().repair(keyspace, *arguments, **options)) as updates:
-            async for update in updates:
-                if update.is_last and stopped:
-                    yield replace(update, message=f"{update.message}; {note}", notes=(*update.notes, note))
-                else:
-                    yield update
 
 
 class _Keyspaces:
     """All keyspaces of one member. They share a repair service, because a port can serve only one."""
 
     def __init__(self, gossiper: Gossiper | AsyncGossiper) -> None:
-        self.stores: dict[str, ScannedStore] = {}
+        self.functions: dict[str, tuple[ScanFunction, MergeFunction]] = {}
         self._gossiper = gossiper
-        self._service: _Service | None = None
+        self._service: ReplicatorService | None = None
         reserve_repair_service(gossiper)
         gossiper.attach(self._run)
-        gossiper.add_service(self._register)
+        gossiper.add_service(lambda server: self._create_service(None).register(server))
 
-    async def repair(self, keyspace: str) -> RepairUpdate:
+    def get_service(self) -> ReplicatorService:
         if self._service is None:
             raise ServiceStoppedError("the replicator is not running; start its gossiper")
-        with suppress(StoreError):  # The last update has reported it.
-            async for update in self._service.repair(keyspace):
-                result = update
-        return result
+        return self._service
 
-    def _register(self, server: grpc.aio.Server) -> None:
-        self._service = _Service(self._gossiper, self.stores, None)
-        self._service.register(server)
+    def _create_service(self, transport: PeerTransport | None) -> ReplicatorService:
+        applications = {name: ApplicationStore(name, *functions) for name, functions in self.functions.items()}
+        self._service = ReplicatorService(self._gossiper, applications, transport)
+        return self._service
 
     @asynccontextmanager
     async def _run(self, member: AsyncGossiper) -> AsyncIterator[None]:
         service = self._service
         if service is None:  # A member of gossiper.testing has no gRPC server.
             transport: Any = member._runner.transport  # noqa: SLF001 - internal to the library
-            service = _Service(member, self.stores, memory.MemoryPeerTransport(transport.network, member.endpoint))
+            service = self._create_service(memory.MemoryPeerTransport(transport.network, member.endpoint))
             memory.serve(transport.network, member.endpoint, service.peer_service)
-        self._service = service
-        for store in self.stores.values():
-            store.is_stopping = False
         async with service:
             remove_metrics = member.metrics.add_source(service.metrics.samples, TEXTS)
             try:
@@ -119,8 +86,6 @@ class _Keyspaces:
             finally:
                 remove_metrics()
                 self._service = None  # A service runs only once.
-                for store in self.stores.values():
-                    store.is_stopping = True  # A merge that hangs would block the stop of the service.
 
 
 #: The keyspaces by the ``id`` of their gossiper, which keeps them alive.
@@ -137,6 +102,7 @@ class _ReplicatorBase(Generic[G]):
         scan: ScanFunction,
         merge: MergeFunction,
         *,
+        store: str | None = None,
         interval_seconds: float | None = 3600.0,
     ) -> None:
         if not isinstance(gossiper, self._gossiper_type):
@@ -147,65 +113,143 @@ class _ReplicatorBase(Generic[G]):
             raise ValueError(
                 f"invalid keyspace {keyspace!r}: expected a letter or digit, then up to 63 of those or ._-"
             )
-        _check_function("scan", scan)
-        _check_function("merge", merge)
+        _check_functions(scan, merge, allow_async=isinstance(gossiper, AsyncGossiper))
+        if store is not None:
+            _check_store_name(store)
         if interval_seconds is not None and not interval_seconds > 0:
             raise ValueError(
                 f"interval_seconds must be above 0, or None for no automatic repairs, got {interval_seconds}"
             )
         keyspaces = _keyspaces[id(gossiper)] = _keyspaces.get(id(gossiper)) or _Keyspaces(gossiper)
-        if keyspace in keyspaces.stores:
+        if keyspace in keyspaces.functions:
             raise ValueError(f"this gossiper already has a replicator for the keyspace {keyspace!r}")
-        gossiper.attach(self._run_triggers)
-        # With the key in its first state, no peer knows this member without counting it as a replica.
-        gossiper.add_metadata({build_replica_key(keyspace): keyspace})
-        keyspaces.stores[keyspace] = ScannedStore(keyspace, scan, merge)
+        Stores(gossiper, keyspace).offer(store)
+        gossiper.attach(self._run)
+        keyspaces.functions[keyspace] = scan, merge
         self._gossiper: G = gossiper
-        self._keyspace, self._interval_seconds = keyspace, interval_seconds
-        self._repair = partial(keyspaces.repair, keyspace)
+        self._keyspaces, self._keyspace, self._interval_seconds = keyspaces, keyspace, interval_seconds
+        self._written = RowQueue()
+        self._sender: PushSender | None = None
+        self._started_pid: int | None = None
+
+    def push(self, rows: Iterable[Sequence[Any]]) -> None:
+        """Send rows that the local store has committed to the ``merge`` of the other live stores.
+
+        This never waits, and any thread or task may call it. It is not an acknowledgment: a write survives the loss of
+        its store only after it has arrived elsewhere. Up to 16 MiB of rows wait for each store, or for the member to
+        start and join. A store that misses rows gets them by repair. An orderly stop delivers the waiting rows, within
+        ``shutdown_grace_seconds``.
+
+        Args:
+            rows: The rows, each ``(key, version, value)`` as ``scan`` would return it.
+
+        Raises:
+            ValueError: A row is invalid or too large. No row was sent.
+            LifecycleError: This process was forked after the gossiper had been started.
+        """
+        if self._started_pid not in {None, os.getpid()}:
+            raise LifecycleError("cannot push from a forked process; start the gossiper after the fork")
+        self._written.add([encode_pushed_row(row) for row in rows])
+        if (sender := self._sender) is not None:
+            sender.wake()
+
+    async def _repair(self) -> RepairUpdate:
+        return await finish_repair(self._keyspaces.get_service().repair(self._keyspace))
 
     @asynccontextmanager
-    async def _run_triggers(self, member: AsyncGossiper) -> AsyncIterator[None]:
-        tasks = []
-        if self._interval_seconds is not None:
-            triggers = RepairTriggers(member, self._keyspace, self._interval_seconds, self._repair)
-            tasks = [asyncio.create_task(triggers.watch()), asyncio.create_task(triggers.run())]
+    async def _run(self, member: AsyncGossiper) -> AsyncIterator[None]:
+        service, keyspace = self._keyspaces.get_service(), self._keyspace
+        application, clock = service.applications[keyspace], member._runner.clock  # noqa: SLF001 - virtual in tests
+        shared = service.statuses[keyspace] = SharedStatus(member, keyspace, lambda: clock().wall)
+        triggers = RepairTriggers(member, keyspace, shared, partial(service.repair, keyspace))
+        sender = self._sender = PushSender(member, keyspace, self._written, shared, service.metrics)
+        self._started_pid = os.getpid()
+        member.handler(build_handler_name(keyspace))(PushReceiver(application))
+        # This precedes the task, so that the member is not ready for a moment before its first repair.
+        withheld = ExitStack()
+        report_progress = withheld.enter_context(member.withhold_readiness(f"repairing the keyspace {keyspace}"))
+        if self._interval_seconds is None:
+            withheld.close()
+
+        async def replicate() -> None:
+            await wait_for_join(member)
+            shared.load()
+            sender.wake()
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(shared.follow_members())
+                tasks.create_task(shared.publish_changes())
+                if self._interval_seconds is not None:
+                    with withheld:
+                        await triggers.catch_up(report_progress)
+                    await triggers.run(self._interval_seconds)
+
+        task = asyncio.create_task(_log_errors(replicate, member), name=f"replicator {keyspace}")
         try:
             yield
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            member.remove_handler(build_handler_name(keyspace))
+            await asyncio.gather(sender.stop(), application.stop(member.config.shutdown_grace_seconds))
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+            withheld.close()
+            if shared.status.is_requested:  # The others must learn of a miss, because this member cannot repair it.
+                await shared.publish()
 
 
-def _check_function(name: str, function: object) -> None:
-    if not callable(function) or is_async_callable(function) or inspect.isasyncgenfunction(function):
-        raise TypeError(f"{name} must be a plain function, because it runs in a worker thread, got {function!r}")
+async def _log_errors(work: Callable[[], Awaitable[None]], member: AsyncGossiper) -> None:
+    try:
+        await work()
+    except Exception:
+        if member.info().gossip_active:  # Otherwise the member has stopped, and is about to stop its attachments.
+            logger.exception("internal_error: automatic repairs have stopped")
+
+
+def _check_functions(scan: object, merge: object, *, allow_async: bool) -> None:
+    for name, function in ("scan", scan), ("merge", merge):
+        if not callable(function):
+            raise TypeError(f"{name} must be a function, got {function!r}")
+        if is_async(function) and not allow_async:
+            raise TypeError(f"{name} is async, which needs an AsyncReplicator and an AsyncGossiper")
+    if inspect.isasyncgenfunction(merge) or inspect.isgeneratorfunction(merge):
+        raise TypeError("merge must not be a generator, because nothing would run it")
+
+
+def _check_store_name(store: object) -> None:
+    if not isinstance(store, str):
+        raise TypeError(f"store must be a str or None, got {type(store).__name__}")
+    if _PASSWORD_PATTERN.search(store):
+        raise ValueError("store must not contain a password, because gossip, logs and nodetool show it")
+    if not store.isprintable() or not 0 < len(store.encode()) <= _STORE_NAME_BYTES_MAX:
+        raise ValueError(f"store must be printable and have 1 to {_STORE_NAME_BYTES_MAX} bytes, got {store!r:.200}")
 
 
 class Replicator(_ReplicatorBase[Gossiper]):
-    """Repairs a store of your own with those of all members that offer the same keyspace.
+    """Replicates a store of your own with those of all members that offer the same keyspace.
 
     A row is ``(key, version, value)``. Keys and values are ``str``, ``bytes`` or ``int``, and the value None is a
-    deletion. The highest version wins. As in Cassandra, each repair builds Merkle trees from a scan of every replica,
-    and sends only the rows that differ. The gossiper starts and stops the replicator.
+    deletion. The highest version wins. As in Dynamo and Cassandra, :meth:`push` sends a write to the live replicas, and
+    a repair catches what that missed. It builds Merkle trees from a scan of every store, and sends only the rows that
+    differ. The gossiper starts and stops the replicator.
 
     A version is an ``int`` from 0 to 2**64 - 1. A replica is skipped if ``scan`` takes two minutes for a row, or
-    ``merge`` for a call. Automatic repairs are at least 30 seconds apart, and one that does not complete is logged and
-    repeated. ``nodetool repair_admin schedule`` cannot show or pause them.
+    ``merge`` for a call. Automatic repairs of all stores are at least 30 seconds apart, and one that does not complete
+    is logged and repeated. ``nodetool repair_admin schedule`` cannot show or pause them.
 
     Args:
         gossiper: A gossiper that has not been started.
         keyspace: The name of the data, of up to 64 letters, digits and ``._-``.
         scan: A function that returns or yields every row once, in any order, including the deletions.
         merge: A function that receives a list of rows. It must store each one whose version is higher than the stored
-            one, and compare the versions atomically. Both functions run in worker threads.
-        interval_seconds: The time between scheduled repairs. None switches them off, together with the repairs after
-            a replica joins or returns.
+            one, and compare the versions atomically. Both functions run in worker threads, possibly at the same time.
+        store: The name of the database, if several processes share it, such as its host and path. They then count as
+            one replica. Stores with the same name are never compared. The name must not contain a password.
+        interval_seconds: The time between scheduled repairs. None switches off all automatic repairs of this member,
+            including those at its start and after a missed push.
 
     Raises:
         TypeError: An argument has the wrong type, or a function is async.
-        ValueError: The keyspace is invalid or in use on this gossiper, or the interval is not positive.
+        ValueError: The keyspace is invalid or in use on this gossiper, the name of the store is invalid, or the
+            interval is not positive.
         ConfigError: The gossiper belongs to a ``ShardedNode``.
         LifecycleError: The gossiper has already been started.
 
@@ -216,7 +260,7 @@ class Replicator(_ReplicatorBase[Gossiper]):
         >>> replicator = Replicator(g, "kv", scan=lambda: [("city", 1, "Paris")], merge=print)
         >>> with g:
         ...     print(replicator.repair().message)
-        Repair completed successfully: this node is the only replica
+        Repair completed successfully: this node is the only replica; 1 store compared
     """
 
     _gossiper_type = Gossiper
@@ -237,11 +281,14 @@ class Replicator(_ReplicatorBase[Gossiper]):
 class AsyncReplicator(_ReplicatorBase[AsyncGossiper]):
     """The :class:`Replicator` for an ``AsyncGossiper``.
 
+    Async functions run on the event loop on which the gossiper is started, and plain ones in worker threads.
+
     Args:
         gossiper: A gossiper that has not been started.
         keyspace: The name of the data.
-        scan: A plain function that returns or yields every row. It runs in a worker thread.
-        merge: A plain function that stores the newer ones of a list of rows. It runs in a worker thread.
+        scan: A function that returns or yields every row. It may be a coroutine function or an async generator.
+        merge: A function that stores the newer ones of a list of rows. It may be a coroutine function.
+        store: The name of the database, if several processes share it.
         interval_seconds: The time between scheduled repairs, or None for no automatic repairs.
 
     Example:

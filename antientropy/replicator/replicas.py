@@ -1,6 +1,12 @@
-"""Takes the replicas of a keyspace from gossip. That is safe only because their tombstones are never purged."""
+"""Takes the replicas of a keyspace from gossip. That is safe only because their tombstones are never purged.
+
+A replica is a *store*. Several members *serve* it if they give it the same name, as the workers of one database do. A
+member that gives no name has a store of its own, which is named after its endpoint.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Callable, Mapping
 
 from antientropy.core.tokens import TokenRange
 from antientropy.gossip import GONE_STATUSES, build_gossip_key
@@ -8,13 +14,79 @@ from antientropy.repair.membership import ReplicatedRange
 from gossiper import AsyncGossiper, EndpointView, Gossiper, Status
 
 
-def build_replica_key(keyspace: str) -> str:
-    """Return the key by which a member offers ``keyspace``."""
-    return build_gossip_key("REPLICA_", keyspace)
+def has_stopped(view: EndpointView) -> bool:
+    """Return True if a member has announced its stop, or is no longer a member."""
+    return view.status == Status.SHUTDOWN or view.status in GONE_STATUSES
+
+
+def is_up(view: EndpointView) -> bool:
+    """Return True if a member may be running. One that has only just started is not known to be alive yet."""
+    return view.liveness != "down" and not has_stopped(view)
+
+
+def get_identity(view: EndpointView) -> tuple[int, str]:
+    """Return what distinguishes a member from a later one at its endpoint. The oldest member sorts first."""
+    return view.generation, view.endpoint
+
+
+def get_preference(view: EndpointView) -> tuple[object, ...]:
+    """Return a sort key that puts the member first that is most likely to reply, and to have all rows."""
+    return not view.alive, not view.serving, *get_identity(view)
+
+
+class Stores:
+    """The stores of one keyspace, as one member sees them."""
+
+    def __init__(self, gossiper: AsyncGossiper | Gossiper, keyspace: str) -> None:
+        self._gossiper, self._keyspace = gossiper, keyspace
+        self._key = build_gossip_key("REPLICA_", keyspace)
+
+    def offer(self, name: str | None) -> None:
+        """Make a member that has not started serve a store. ``nodetool status`` reads this key too."""
+        # With the key in its first state, no peer knows this member without counting it as a replica.
+        self._gossiper.add_metadata({self._key: f"{self._keyspace},{name or ''}"})
+
+    def get_name(self, view: EndpointView) -> str | None:
+        """Return the name of the store that a member serves, or None if it serves none.
+
+        A member that is known only from an earlier run has generation 0 and no metadata. It counts too, or a restart of
+        the others would let a repair complete without a crashed replica.
+        """
+        if view.status in GONE_STATUSES or (view.generation and self._key not in view.metadata):
+            return None
+        return view.metadata.get(self._key, "").partition(",")[2] or view.endpoint
+
+    def list_all(self) -> dict[str, list[EndpointView]]:
+        """Return the members of each store in the order of preference, including those that have stopped or failed."""
+        stores: dict[str, list[EndpointView]] = {}
+        for view in sorted(self._gossiper.members(), key=get_preference):
+            if (name := self.get_name(view)) is not None:
+                stores.setdefault(name, []).append(view)
+        return stores
+
+    def list_others(self, is_included: Callable[[EndpointView], bool]) -> dict[str, list[EndpointView]]:
+        """Return the members of the other stores for which ``is_included`` is true. A store without one is omitted."""
+        local_endpoint, stores = self._gossiper.endpoint, {}
+        for name, views in self.list_all().items():
+            if all(view.endpoint != local_endpoint for view in views) and any(map(is_included, views)):
+                stores[name] = list(filter(is_included, views))
+        return stores
+
+    def list_peers(self) -> dict[str, list[EndpointView]]:
+        """Return the other stores that a repair needs. A stopped one does not count, or scaling down would fail it."""
+        return self.list_others(lambda view: not has_stopped(view))
+
+    def build_ring(self, peers: Mapping[str, EndpointView]) -> list[ReplicatedRange]:
+        """Return the one range that this member holds with ``peers``, by store. The first store by name is primary."""
+        local_endpoint = self._gossiper.endpoint
+        local_view = self._gossiper.member(local_endpoint)
+        endpoints = {name: view.endpoint for name, view in peers.items()}
+        endpoints[(local_view and self.get_name(local_view)) or local_endpoint] = local_endpoint
+        return [ReplicatedRange(TokenRange.full(), tuple(sorted(endpoints.values())), endpoints[min(endpoints)])]
 
 
 class GossipMembership:
-    """The ``Membership`` in which every member that offers a keyspace holds all of its rows."""
+    """The ``Membership`` in which every store holds all rows of its keyspace."""
 
     def __init__(self, gossiper: AsyncGossiper | Gossiper) -> None:
         self._gossiper = gossiper
@@ -24,21 +96,10 @@ class GossipMembership:
         """The endpoint of this member."""
         return self._gossiper.endpoint
 
-    def list_replicas(self, keyspace: str) -> list[EndpointView]:
-        """Return the members that offer ``keyspace``, including those that have stopped or failed.
-
-        A member that is known only from an earlier run has generation 0 and no metadata. It counts too, or a restart of
-        the others would let a repair complete without a crashed replica.
-        """
-        key = build_replica_key(keyspace)
-        views = [view for view in self._gossiper.members() if view.status not in GONE_STATUSES]
-        return [view for view in views if key in view.metadata or not view.generation]
-
     def ranges(self, keyspace: str) -> list[ReplicatedRange]:
-        """Return the full range. A stopped replica does not count, or repairs would be partial after scaling down."""
-        endpoints = {view.endpoint for view in self.list_replicas(keyspace) if view.status != Status.SHUTDOWN}
-        replicas = tuple(sorted({self.local_endpoint, *endpoints}))
-        return [ReplicatedRange(TokenRange.full(), replicas, primary=replicas[0])]
+        """Return the full range, with one member for each store."""
+        stores = Stores(self._gossiper, keyspace)
+        return stores.build_ring({name: views[0] for name, views in stores.list_peers().items()})
 
     def is_alive(self, endpoint: str) -> bool:
         """Return True if the failure detector considers a member alive."""

@@ -2,131 +2,115 @@
 
 These rules hold:
 
-1. A repair is due an interval after the last one, and when a replica joins or returns. One that did not complete is
-   repeated with growing delays.
-2. A replica announces its repair through gossip. No other starts one within the minimum distance of an announcement
-   or of its own start, so a rollout does not cause a scan per worker.
-3. Every replica may start a repair, because one that was paused does not see its own return. They take turns, and one
-   whose last attempt failed goes last, because its own store may be the cause.
-4. Only the end of a repair with the same replicas settles a due one. The coordinator may crash, or be on the other side
-   of a partition.
+1. The first member of a store *catches up*: it tries one repair with one live peer, and is ready when that has ended.
+   The repair with all stores follows later, so replicas that start together do not all scan each other.
+2. A repair that is due waits while any member is coordinating another, which would only block it.
+3. Every member may start a due repair, because any of them may be paused. They take turns. After a failure, another
+   store goes first, because the coordinator's own may be the cause.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
-from typing import Any, Final
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
+from typing import Final
 
-from antientropy.core.hashing import token_of
-from antientropy.errors import RepairError
-from antientropy.repair.models import RepairState, RepairUpdate
-from antientropy.replicator.replicas import GossipMembership, build_replica_key
-from gossiper import (
-    AsyncGossiper,
-    EndpointAlive,
-    EventsMissed,
-    GossipError,
-    StateChanged,
-)
+from antientropy.errors import RepairError, StoreError
+from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate
+from antientropy.replicator.replicas import Stores, get_identity, get_preference, is_up
+from antientropy.replicator.status import SharedStatus
+from gossiper import AsyncGossiper
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
 
-#: The minimum distance between automatic repairs, unless their interval is shorter.
-DISTANCE_SECONDS_MIN: Final = 30.0
+#: How often, and how many times per gossip interval, a new member checks whether a peer has replied to its probe.
+_PROBE_POLLS_MAX: Final = 60
+_PROBE_POLLS_PER_INTERVAL: Final = 20
+
+
+async def finish_repair(
+    updates: AsyncGenerator[RepairUpdate, None], report_progress: Callable[[], None] = lambda: None
+) -> RepairUpdate:
+    """Run a repair to its end, and return the last update."""
+    async with aclosing(updates):
+        with suppress(StoreError):  # The last update has reported it.
+            async for update in updates:
+                result = update
+                report_progress()
+    return result
 
 
 class RepairTriggers:
-    """Decides when this replica calls ``repair``. Run :meth:`watch` and :meth:`run` until they are cancelled."""
+    """Decides when this member calls ``repair``, after it has joined."""
 
     def __init__(
         self,
         member: AsyncGossiper,
         keyspace: str,
-        interval_seconds: float,
-        repair: Callable[[], Coroutine[Any, Any, RepairUpdate]],
+        shared: SharedStatus,
+        repair: Callable[[RepairOptions], AsyncGenerator[RepairUpdate, None]],
     ) -> None:
-        self._member, self._keyspace, self._repair = member, keyspace, repair
-        self._key = build_replica_key(keyspace)
-        self._clock = asyncio.get_running_loop().time
-        self._interval_seconds = interval_seconds
-        self._distance_seconds = self._retry_seconds = min(DISTANCE_SECONDS_MIN, interval_seconds)
-        self._due_at = self._last_repair_at = self._clock()
-        self._has_failed = False
+        self._member, self._keyspace, self._shared, self._repair = member, keyspace, shared, repair
+        self._stores = Stores(member, keyspace)
+        self._turn_seconds = member.config.interval_seconds
 
-    async def watch(self) -> None:
-        """Follow the other replicas."""
-        async for event in self._member.events():
-            match event:
-                case EventsMissed():
-                    self._due_at = self._clock()
-                case EndpointAlive(new=view) if self._key in view.metadata:
-                    self._due_at = self._clock()
-                case StateChanged(endpoint, old, new, keys) if self._key in keys and endpoint != self._member.endpoint:
-                    if self._key not in old.metadata:  # It was alive before its values arrived.
-                        self._due_at = self._clock()
-                        continue
-                    self._last_repair_at = self._clock()
-                    if new.metadata.get(self._key) == self._describe_replicas():
-                        self._due_at = self._clock() + self._interval_seconds
-
-    async def run(self) -> None:
-        """Start each repair that is due, unless another replica is faster."""
-        turn_seconds = self._member.config.interval_seconds
-        while True:
-            await asyncio.sleep(turn_seconds)
-            if not self._is_due():
-                continue
-            replicas = self._list_live_replicas()
-            rank = sum(endpoint < self._member.endpoint for endpoint in replicas)
-            if self._has_failed:
-                rank += len(replicas)
-            await asyncio.sleep(2 * rank * turn_seconds)
-            if self._is_due():
-                await self._start_repair()
-
-    def _is_due(self) -> bool:
-        return self._clock() >= max(self._due_at, self._last_repair_at + self._distance_seconds)
-
-    def _list_live_replicas(self) -> dict[str, int]:
-        views = GossipMembership(self._member).list_replicas(self._keyspace)
-        return {view.endpoint: view.generation for view in views if view.alive}
-
-    def _describe_replicas(self) -> str:
-        replicas = repr(sorted(self._list_live_replicas().items()))
-        return f"{self._keyspace},{token_of(replicas.encode()):016x}"
-
-    async def _start_repair(self) -> None:
-        self._due_at = self._clock() + self._interval_seconds
-        if len(self._list_live_replicas()) < 2 or not self._member.info().gossip_active:
+    async def catch_up(self, report_progress: Callable[[], None]) -> None:
+        """Repair with one live peer, unless an older member already serves the local store."""
+        if not self._is_first_member():
             return
-        replicas = self._describe_replicas()
-        announcer = asyncio.create_task(self._keep_announcing())
-        try:
-            result = await self._repair()
-            state, message = result.state, result.message
-        except RepairError as error:
-            state, message = RepairState.FAILED, str(error)
-        finally:
-            announcer.cancel()
-        self._last_repair_at, self._has_failed = self._clock(), state is RepairState.FAILED
-        if not self._has_failed:
-            await self._announce(replicas)
-        if state is not RepairState.COMPLETED:
-            logger.warning("the automatic repair of keyspace %s did not complete: %s", self._keyspace, message)
-            self._due_at = min(self._due_at, self._clock() + self._retry_seconds)
-            self._retry_seconds = min(2 * self._retry_seconds, self._interval_seconds)
-        else:
-            self._retry_seconds = self._distance_seconds
+        for _ in range(_PROBE_POLLS_MAX):
+            peers = [views[0] for views in self._stores.list_others(is_up).values()]
+            if not peers:
+                return
+            peer = min(peers, key=get_preference)
+            if peer.alive:
+                break
+            await asyncio.sleep(self._turn_seconds / _PROBE_POLLS_PER_INTERVAL)
+        if problem := await self._try_repair(RepairOptions(peers=(peer.endpoint,)), report_progress):
+            logger.warning("keyspace %s may be behind, because its first repair failed: %s", self._keyspace, problem)
+        self._shared.request_repair()
 
-    async def _keep_announcing(self) -> None:
-        """Publish the key again and again, so that nobody starts a second repair during a long one."""
+    def _is_first_member(self) -> bool:
+        for views in self._stores.list_all().values():
+            oldest = min(filter(is_up, views), key=get_identity, default=None)
+            if oldest is not None and oldest.endpoint == self._member.endpoint:
+                return True
+        return False
+
+    async def run(self, interval_seconds: float) -> None:
+        """Start each repair that is due, unless another member is faster, until the task is cancelled."""
         while True:
-            await self._announce(self._keyspace)
-            await asyncio.sleep(self._distance_seconds / 2)
+            await asyncio.sleep(self._turn_seconds)
+            if not self._is_due(interval_seconds):
+                continue
+            # Even the first waits for a turn, in which a store that has just joined announces its own repair.
+            await asyncio.sleep((2 * self._find_rank() + 1) * self._turn_seconds)
+            if self._is_due(interval_seconds) and (problem := await self._try_repair(RepairOptions(), lambda: None)):
+                logger.warning("the automatic repair of keyspace %s did not complete: %s", self._keyspace, problem)
 
-    async def _announce(self, value: str) -> None:
-        with suppress(GossipError):  # That only costs the others another repair.
-            await self._member.publish({self._key: value})
+    def _is_due(self, interval_seconds: float) -> bool:
+        shared = self._shared
+        due_at = shared.attempted_at + shared.status.compute_delay_seconds(interval_seconds)
+        if asyncio.get_running_loop().time() < due_at or shared.is_repairing:
+            return False
+        return bool(self._stores.list_others(lambda view: view.alive)) and self._member.info().gossip_active
+
+    def _find_rank(self) -> int:
+        """Return the number of members whose turn comes first. The first member of each store precedes the second."""
+        stores = [views for _, views in sorted(self._stores.list_all().items()) if views[0].alive]
+        for store_rank, views in enumerate(stores):
+            for member_rank, view in enumerate(views):
+                if view.endpoint == self._member.endpoint:
+                    rotated_rank = (store_rank - self._shared.status.attempt.failure_count) % len(stores)
+                    return member_rank * len(stores) + rotated_rank
+        return len(stores)
+
+    async def _try_repair(self, options: RepairOptions, report_progress: Callable[[], None]) -> str:
+        """Run a repair, and return the reason why it did not complete, or an empty string."""
+        try:
+            result = await finish_repair(self._repair(options), report_progress)
+        except RepairError as error:
+            return str(error)
+        return "" if result.state is RepairState.COMPLETED else result.message

@@ -1,129 +1,106 @@
-"""Presents an application's own store to the repair service, through its functions ``scan`` and ``merge``.
+"""Presents an application's own store to the repair service, as a temporary copy of its rows.
 
-A repair works on a temporary copy of the rows, as Cassandra validates a snapshot. These rules hold:
+A repair works on the copy, as Cassandra validates a snapshot. These rules hold:
 
 1. Only a scan that has reached its end becomes the copy. Without a copy, the store fails instead of appearing empty.
 2. A row enters the copy only after ``merge`` has accepted it, so a failed write cannot pass for a repaired row.
-3. ``merge`` gets only rows with a higher version than the scanned one. Another value with the same version is rejected,
-   because a tie-break would spread a damaged value half of the time.
-4. A later scan must show each merged row, or a newer one. A ``merge`` that does not commit would go unnoticed.
+3. A repair merges only rows with a higher version than the scanned one. Another value with the same version is
+   rejected, because a tie-break would spread a damaged value half of the time.
+4. A later scan must show one merged row unchanged or overwritten, and none older or damaged. A ``merge`` that does not
+   commit, or a trigger that changes versions, would otherwise go unnoticed. The other rows may have expired.
 """
 
 from __future__ import annotations
 
 import math
-import reprlib
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from concurrent.futures import wait
-from contextlib import closing
-from typing import Any, Final, NoReturn
+from collections.abc import Callable, Sequence
+from typing import Final, NoReturn
 
-from antientropy import limits
 from antientropy.core.rows import Row
 from antientropy.errors import RowRejectedError, StoreError
-from antientropy.limits import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, VERSION_MAX
+from antientropy.stores.application import LOG_HINT, ApplicationStore, decode_field, run_blocking
 from antientropy.stores.base import RowHeader, RowStore, list_changes
 from antientropy.stores.spool import Spool, SpoolReader, SpoolRow
 from peerkit.logs import get_logger
-from peerkit.tasks import DaemonPool
 
 logger = get_logger(__name__)
 
-ScanFunction = Callable[[], Iterable[Sequence[Any]]]
-MergeFunction = Callable[[list[tuple[Any, int, Any]]], object]
-
 #: How long ``merge`` may fail without a success before the store counts as failed, and not just some of the rows.
 MERGE_FAILING_SECONDS_MAX: Final = 10.0
-#: How long a running ``merge`` delays a stop.
-_STOP_WAIT_SECONDS: Final = 1.0
 #: The number of rejected rows that are logged per scan. The result of a repair names only the first few.
 ROWS_LOGGED_MAX: Final = 1_000
-_LOG_HINT: Final = "(that replica's log has the traceback)"
 NOT_SCANNED_MESSAGE: Final = "the rows have not been scanned for this repair; run the repair again"
-#: The threads that run the application's functions. One that hangs must not keep its process from exiting.
-application_threads: Final = DaemonPool("antientropy application")
 
 
-def _encode(field: object) -> bytes:
-    """Return a key or a value after a byte for its type, so that ``merge`` gets what a peer's ``scan`` has returned."""
-    if isinstance(field, str):
-        return b"s" + field.encode()
-    if isinstance(field, (bytes, bytearray, memoryview)):
-        return b"b" + field
-    if type(field) is int:
-        return b"i%d" % field
-    raise TypeError(f"keys and values must be str, bytes or int, got {type(field).__name__}")
+class _MergeCheck:
+    """Compares the rows of a scan with those that were merged, by rule 4."""
 
+    def __init__(self, merged: dict[bytes, tuple[int, int]]) -> None:
+        self._merged = merged
+        self._has_proof = False
+        self._wrong_count = 0
+        self._wrong_key = b""
 
-def _decode(data: bytes) -> str | bytes | int | None:
-    tag, content = data[:1], data[1:]
-    if tag == b"s":
-        return content.decode()
-    if tag == b"i":
-        return int(content)
-    return content if tag else None
+    def add(self, rows: list[SpoolRow]) -> None:
+        for key, version, value in rows:
+            if key not in self._merged:
+                continue
+            merged_version, value_hash = self._merged[key]
+            has_same_value = hash(value) == value_hash
+            if version > merged_version:
+                # Another value shows a later write. The same value with a new version is what a trigger leaves.
+                self._has_proof |= not has_same_value
+            elif version == merged_version and has_same_value:
+                self._has_proof = True
+            else:
+                self._wrong_count += 1
+                self._wrong_key = key
 
-
-def _encode_row(row: Any) -> SpoolRow:
-    try:
-        key, version, value = row
-    except (TypeError, ValueError):
-        # The other fields may be confidential, and this error reaches logs and terminals.
-        found = f"{len(row)} fields that start with {row[:1]!r:.200}" if isinstance(row, tuple) else type(row).__name__
-        raise StoreError(f"scan() must return rows of (key, version, value), got {found}") from None
-    if type(version) is not int or not 0 <= version <= VERSION_MAX:
-        problem = f"a version must be an int from 0 to 2**64 - 1, got {reprlib.repr(version)}"
-    else:
-        try:
-            return _encode(key), version, b"" if value is None else _encode(value)
-        except (TypeError, ValueError) as error:
-            problem = str(error)
-    raise StoreError(f"scan() returned an invalid row for the key {key!r:.200}: {problem}")
-
-
-def _split_into_batches(rows: Iterable[SpoolRow]) -> Iterator[list[SpoolRow]]:
-    batch, size_bytes = [], 0
-    for row in rows:
-        batch.append(row)
-        size_bytes += len(row[2])
-        if size_bytes >= CHUNK_BYTES_MAX or len(batch) >= CHUNK_ROWS_MAX:
-            yield batch
-            batch, size_bytes = [], 0
-    if batch:
-        yield batch
+    def describe_problem(self) -> str:
+        if self._wrong_count:
+            return (
+                f"{self._wrong_count:,} merged row(s), such as {decode_field(self._wrong_key)!r}, came back older or "
+                "with a conflicting value; merge() must commit newer rows unchanged"
+            )
+        if not self._has_proof:
+            return (
+                f"none of {len(self._merged):,} merged row(s), such as {decode_field(min(self._merged))!r}, came back "
+                "unchanged from scan(): merge() may lack a commit, a trigger or auto_now may have changed the version, "
+                "or the rows have expired"
+            )
+        return ""
 
 
 class ScannedStore(RowStore):
-    """The rows of the last scan, and those that were merged since. Only a repair writes to it, with :meth:`apply`."""
+    """The rows of the last scan, and those that were merged since. Only a repair writes to it, with :meth:`merge`."""
 
-    def __init__(self, keyspace: str, scan: ScanFunction, merge: MergeFunction) -> None:
+    def __init__(self, application: ApplicationStore) -> None:
         super().__init__()
-        self._keyspace, self._scan, self._merge = keyspace, scan, merge
+        self._application = application
         self._spool: Spool | None = None
         self._metadata: dict[str, bytes] = {}
-        self._unchecked: dict[bytes, RowHeader] = {}
-        """The merged rows that no scan has shown yet, by key."""
+        self._unchecked: dict[bytes, tuple[int, int]] = {}
+        """The version and the hash of the value of each merged row that no check has covered yet, by key."""
         self._has_failed_check = False
         self._failing_since = math.inf
         self._logged_count = 0
-        self.is_stopping = False
 
     # --- scanning ---
 
-    def copy_rows(self, count_rows: Callable[[int], None]) -> Spool:
+    async def copy_rows(self, count_rows: Callable[[int], None]) -> Spool:
         """Scan the application's store into a new copy for :meth:`replace_copy`, or raise ``StoreError``."""
         spool = Spool()
         try:
-            with closing(self._iterate_rows(count_rows)) as rows:
-                duplicate_key = spool.fill(_split_into_batches(rows))
+            await self._application.scan(spool.add, count_rows)
+            duplicate_key = await run_blocking(spool.sort)
             if duplicate_key is None:
                 return spool
         except BaseException:
             spool.close()
             raise
         spool.close()
-        raise StoreError(f"scan() returned the key {_decode(duplicate_key)!r:.200} twice; skip repeated keys")
+        raise StoreError(f"scan() returned the key {decode_field(duplicate_key)!r:.200} twice; skip repeated keys")
 
     def replace_copy(self, spool: Spool | None) -> None:
         """Delete the copy, and use ``spool`` instead. The listener is not notified."""
@@ -136,41 +113,22 @@ class ScannedStore(RowStore):
             if spool is None or self._has_failed_check:
                 self._unchecked, self._has_failed_check = {}, False
 
-    def check_rows(self, count_rows: Callable[[int], None]) -> None:
-        """Scan again if rows were merged, and raise ``StoreError`` if the application's store lacks one of them."""
-        unchecked = self._unchecked
-        if not unchecked:
+    async def check_merged_rows(self, count_rows: Callable[[int], None]) -> None:
+        """Scan again if rows were merged, and raise ``StoreError`` unless that shows that ``merge`` works."""
+        if not self._unchecked:
             return
-        with closing(self._iterate_rows(count_rows)) as rows:
-            for key, version, value in rows:
-                merged = unchecked.get(key)
-                if merged is None:
-                    continue
-                if version > merged.version or Row(key, version, value, not value).digest == merged.digest:
-                    del unchecked[key]
-        # The missing rows stay, because a concurrent repair has compared the same copy.
-        self._has_failed_check = bool(unchecked)
-        if unchecked:
-            raise StoreError(
-                f"{len(unchecked):,} merged row(s), such as {_decode(min(unchecked))!r}, are missing or have a "
-                "conflicting value; merge() must commit newer rows unchanged, and scan() must return all of them"
-            )
-
-    def _iterate_rows(self, count_rows: Callable[[int], None]) -> Generator[SpoolRow, None, None]:
-        try:
-            for row in self._scan():
-                count_rows(1)
-                yield _encode_row(row)
-        except StoreError:
-            raise
-        except (Exception, SystemExit) as error:
-            logger.exception("keyspace %s: scan() failed", self._keyspace)
-            raise StoreError(f"scan() raised {error!r:.300} {_LOG_HINT}") from None
+        check = _MergeCheck(self._unchecked)
+        await self._application.scan(check.add, count_rows)
+        problem = check.describe_problem()
+        self._has_failed_check = bool(problem)
+        if problem:  # The rows stay unchecked, because a concurrent repair has compared the same copy.
+            raise StoreError(problem)
+        self._unchecked = {}
 
     # --- merging ---
 
-    def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:  # noqa: ARG002 - always True
-        """Pass the rows that are newer than the copy to ``merge``, and then add them to the copy.
+    async def merge(self, rows: Sequence[Row]) -> int:
+        """Pass the rows that are newer than the copy to the application, and then add them to the copy.
 
         Returns:
             The number of those rows.
@@ -179,55 +137,61 @@ class ScannedStore(RowStore):
             RowRejectedError: A row conflicts, or ``merge`` failed. The repair then tries each half of the rows.
             StoreError: ``merge`` keeps failing, or the copy cannot be used.
         """
-        incoming_rows = self._check_rows(rows)
-        with self._lock:
-            spool, newer_rows, replaced = self._get_spool(), [], []
-            for row in incoming_rows:
-                stored = spool.get_header(row)
-                if stored is None or row.version > stored.version:
-                    newer_rows.append(row)
-                    replaced.append(stored)
-                elif row.version == stored.version and row.digest != stored.digest:
-                    self._log_rejection(incoming_rows, f"conflict at version {row.version}")
-                    raise RowRejectedError(
-                        f"conflict: another replica has a different value with the same version {row.version}; "
-                        "write the right value with a higher version"
-                    )
-            if not newer_rows:
-                return 0
-            self._call_merge(newer_rows)
-            spool.put(newer_rows)
-            added = [RowHeader(row.token, row.key, row.version, row.digest) for row in newer_rows]
-            self._unchecked.update((header.key, header) for header in added)
-            if self._listener is not None:
-                self._listener(list_changes(added, list(filter(None, replaced))))
-            return len(newer_rows)
+        newer_rows, _ = await run_blocking(lambda: self._select_newer(self._check_rows(rows)))
+        if newer_rows:
+            await self._call_merge(newer_rows)
+            await run_blocking(self._add_to_copy, newer_rows)
+        return len(newer_rows)
 
-    def _call_merge(self, rows: list[Row]) -> None:
-        changes = [(_decode(row.key), row.version, _decode(row.value)) for row in rows]
-        call = application_threads.submit(self._merge, changes)
-        deadline = time.monotonic() + limits.NO_PROGRESS_SECONDS_MAX
-        while not wait([call], _STOP_WAIT_SECONDS).done:
-            if self.is_stopping or time.monotonic() > deadline:
-                raise StoreError("merge() has not returned in time")
-        error = call.exception()
+    def _select_newer(self, rows: Sequence[Row]) -> tuple[list[Row], list[RowHeader]]:
+        """Return the rows that are newer than those of the copy, and the headers that they would replace."""
+        with self._lock:
+            headers = self._get_spool().get_headers(rows)
+        newer_rows = []
+        for row in rows:
+            stored = headers.get(row.key)
+            if stored is None or row.version > stored.version:
+                newer_rows.append(row)
+            elif row.version == stored.version and row.digest != stored.digest:
+                self._log_rejection(rows, f"conflict at version {row.version}")
+                raise RowRejectedError(
+                    f"conflict: another replica has a different value with the same version {row.version}; "
+                    "write the right value with a higher version"
+                )
+        return newer_rows, [headers[row.key] for row in newer_rows if row.key in headers]
+
+    def _add_to_copy(self, rows: Sequence[Row]) -> None:
+        with self._lock:
+            # A repeated stream or a new scan may have changed the copy while the application merged the rows.
+            newer_rows, replaced = self._select_newer(rows)
+            if not newer_rows:
+                return
+            self._get_spool().put(newer_rows, replaced)
+            self._unchecked.update((row.key, (row.version, hash(row.value))) for row in newer_rows)
+            if self._listener is not None:
+                added = [RowHeader(row.token, row.key, row.version, row.digest) for row in newer_rows]
+                self._listener(list_changes(added, replaced))
+
+    async def _call_merge(self, rows: list[Row]) -> None:
+        error = await self._application.merge((row.key, row.version, row.value) for row in rows)
         if error is None:
             self._failing_since = math.inf
             return
         # A database that is down must not be called once for every row.
         self._failing_since = min(self._failing_since, time.monotonic())
-        if self.is_stopping or time.monotonic() - self._failing_since >= MERGE_FAILING_SECONDS_MAX:
-            logger.error("keyspace %s: merge() keeps failing", self._keyspace, exc_info=error)
-            key = _decode(rows[0].key)
-            raise StoreError(f"merge() keeps failing, last at the key {key!r}: {error!r:.300} {_LOG_HINT}")
+        if time.monotonic() - self._failing_since >= MERGE_FAILING_SECONDS_MAX:
+            logger.error("keyspace %s: merge() keeps failing", self._application.keyspace, exc_info=error)
+            key = decode_field(rows[0].key)
+            raise StoreError(f"merge() keeps failing, last at the key {key!r}: {error!r:.300} {LOG_HINT}")
         self._log_rejection(rows, f"merge() raised {error!r:.300}", error)
-        raise RowRejectedError(f"merge() raised {error!r} {_LOG_HINT}")
+        raise RowRejectedError(f"merge() raised {error!r} {LOG_HINT}")
 
-    def _log_rejection(self, rows: list[Row], reason: str, error: BaseException | None = None) -> None:
+    def _log_rejection(self, rows: Sequence[Row], reason: str, error: BaseException | None = None) -> None:
         """Log a row once the repair has isolated it. Only the first gets a traceback."""
         if len(rows) == 1 and self._logged_count < ROWS_LOGGED_MAX:
-            key, traceback = _decode(rows[0].key), None if self._logged_count else error
-            logger.warning("keyspace %s: cannot repair the key %r: %s", self._keyspace, key, reason, exc_info=traceback)
+            keyspace, key = self._application.keyspace, decode_field(rows[0].key)
+            traceback = None if self._logged_count else error
+            logger.warning("keyspace %s: cannot repair the key %r: %s", keyspace, key, reason, exc_info=traceback)
             self._logged_count += 1
 
     # --- the rest of a RowStore ---

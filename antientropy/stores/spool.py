@@ -7,8 +7,10 @@ Keys and values are appended to a file without a name, so even a killed process 
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import groupby
 from tempfile import TemporaryFile, gettempdir
 from typing import Final
 
@@ -19,6 +21,7 @@ from antientropy.core import hashing
 from antientropy.core.rows import Row, RowDigests
 from antientropy.core.tokens import TOKEN_BITS, TokenRange
 from antientropy.errors import StoreError
+from antientropy.limits import CHUNK_BYTES_MAX
 from antientropy.stores.base import RowHeader, RowReader
 
 #: The entries are split by the first bits of their tokens, so that a write copies only a small part of them.
@@ -40,6 +43,14 @@ def _translate_errors() -> Iterator[None]:
         raise StoreError(f"cannot use the temporary copy of the rows in {gettempdir()} (TMPDIR): {error}") from error
 
 
+def _select_tokens(parts: Sequence[Entries], tokens: Iterable[int]) -> Iterator[Entries]:
+    """Yield the entries at the ascending ``tokens``. One search per part is many times faster than one per token."""
+    for number, group in groupby(tokens, lambda token: token >> _PART_SHIFT):
+        part, wanted = parts[number], np.fromiter(group, np.uint64)
+        nearest = wanted[np.minimum(wanted.searchsorted(part[:, 0]), len(wanted) - 1)]
+        yield part[nearest == part[:, 0]]
+
+
 class Spool:
     """The file and the entries. Only one thread may write at a time, and all methods raise ``StoreError``.
 
@@ -50,16 +61,24 @@ class Spool:
     def __init__(self) -> None:
         self.parts: list[Entries] = []
         self.size_bytes = 0
+        self._unsorted: list[Entries] = []
+        self._write_lock = threading.Lock()
         with _translate_errors():
             self._file = TemporaryFile(buffering=0)  # noqa: SIM115 - it lives until close()
 
     def close(self) -> None:
-        """Delete the file."""
-        self._file.close()
+        """Delete the file. Any thread may call this."""
+        with self._write_lock:  # A write must not reach another file that has taken the descriptor.
+            self._file.close()
 
-    def fill(self, batches: Iterable[Sequence[SpoolRow]]) -> bytes | None:
-        """Store the first rows, which may be in any order. Return a key that occurs twice, if there is one."""
-        entries = np.concatenate([np.empty((0, _ENTRY_COLUMNS), np.uint64), *map(self._append, batches)])
+    def add(self, rows: Sequence[SpoolRow]) -> None:
+        """Store some of the first rows, which may be in any order. Call :meth:`sort` after the last."""
+        self._unsorted.append(self._append(rows))
+
+    def sort(self) -> bytes | None:
+        """Make the added rows readable. Return a key that occurs twice, if there is one."""
+        entries = np.concatenate([np.empty((0, _ENTRY_COLUMNS), np.uint64), *self._unsorted])
+        self._unsorted = []
         entries = entries[np.argsort(entries[:, 0])]
         tokens = entries[:, 0]
         boundaries = np.arange(1, 1 << _PART_BITS, dtype=np.uint64) << np.uint64(_PART_SHIFT)
@@ -72,18 +91,22 @@ class Spool:
             keys.add(key)
         return None
 
-    def put(self, rows: Sequence[Row]) -> None:
-        """Store rows unconditionally."""
+    def put(self, rows: Sequence[Row], replaced: Iterable[RowHeader]) -> None:
+        """Store rows unconditionally. ``replaced`` has the headers that are stored for their keys."""
         entries = self._append([(row.key, row.version, row.value) for row in rows])
-        for row, entry in zip(rows, entries, strict=True):
-            part = self.parts[row.token >> _PART_SHIFT]
-            index, previous = self.find(part, row.key)
-            end = index if previous is None else index + 1
-            self.parts[row.token >> _PART_SHIFT] = np.concatenate([part[:index], [entry], part[end:]])
+        for header in replaced:
+            number = header.token >> _PART_SHIFT
+            index, _ = self.find(self.parts[number], header.key)
+            self.parts[number] = np.delete(self.parts[number], index, axis=0)
+        numbers = entries[:, 0] >> np.uint64(_PART_SHIFT)
+        for number in set(numbers.tolist()):
+            part = np.concatenate([self.parts[number], entries[numbers == number]])
+            self.parts[number] = part[np.argsort(part[:, 0], kind="stable")]
 
-    def get_header(self, row: Row) -> RowHeader | None:
-        """Return the header that is stored for the key of ``row``, if any."""
-        return self.find(self.parts[row.token >> _PART_SHIFT], row.key)[1]
+    def get_headers(self, rows: Sequence[Row]) -> dict[bytes, RowHeader]:
+        """Return the headers that are stored at the tokens of ``rows``, by key."""
+        parts = _select_tokens(self.parts, sorted(row.token for row in rows))
+        return {header.key: header for entries in parts for header in map(self.read_header, entries)}
 
     def find(self, part: Entries, key: bytes) -> tuple[int, RowHeader | None]:
         """Return the index at which ``key`` belongs in ``part``, and its header if it is there."""
@@ -101,10 +124,17 @@ class Spool:
         token, version, _, _, offset, key_bytes, _ = entry.tolist()
         return RowHeader(token, self._read(offset, key_bytes), version, hashing.digest_bytes(entry[2:4]))
 
-    def read_value(self, entry: Entries) -> bytes:
-        """Return the value of one entry, of shape (7,)."""
-        *_, offset, key_bytes, value_bytes = entry.tolist()
-        return self._read(offset + key_bytes, value_bytes)
+    def read_rows(self, entries: Entries) -> list[Row]:
+        """Return the rows of ``entries``, after checking them against their digests."""
+        rows = []
+        with _translate_errors():
+            for _, version, _, _, offset, key_bytes, value_bytes in entries.tolist():
+                data = os.pread(self._file.fileno(), key_bytes + value_bytes, offset)
+                rows.append(Row(data[:key_bytes], version, data[key_bytes:], deleted=not value_bytes))
+        keys, values = [row.key for row in rows], [row.value for row in rows]
+        if (hashing.row_digests(keys, entries[:, 1], entries[:, 6] == 0, values) != entries[:, 2:4]).any():
+            raise StoreError(f"the temporary copy of the rows in {gettempdir()} (TMPDIR) is damaged")
+        return rows
 
     def _read(self, offset: int, size_bytes: int) -> bytes:
         with _translate_errors():
@@ -118,7 +148,7 @@ class Spool:
         sizes = key_sizes + value_sizes
         offsets = np.uint64(self.size_bytes) + sizes.cumsum() - sizes
         data = b"".join(map(bytes.__add__, keys, values))
-        with _translate_errors():
+        with _translate_errors(), self._write_lock:
             while data:  # A full disk causes a short write before it causes an error.
                 written_bytes = os.pwrite(self._file.fileno(), data, self.size_bytes)
                 data, self.size_bytes = data[written_bytes:], self.size_bytes + written_bytes
@@ -148,11 +178,19 @@ class SpoolReader(RowReader):
         """List no tombstone. Only a purge needs the list, and a copy is never purged."""
         return ()
 
+    def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
+        """Yield the rows at the ascending ``tokens``, reading many at a time."""
+        for entries in _select_tokens(self._parts, tokens):
+            # Large values are read in small groups, because the caller may stop after one chunk.
+            group_count = 1 + int(entries[:, 6].sum()) // CHUNK_BYTES_MAX
+            for group in np.array_split(entries, group_count):
+                yield from self._spool.read_rows(group)
+
     def load_row(self, header: RowHeader) -> Row:
         """Read a row from the file."""
         part = self._parts[header.token >> _PART_SHIFT]
         index, _ = self._spool.find(part, header.key)
-        return Row(header.key, header.version, self._spool.read_value(part[index]), header.deleted)
+        return self._spool.read_rows(part[index : index + 1])[0]
 
     def release(self) -> None:
         """Do nothing, because a snapshot holds only memory."""

@@ -360,6 +360,7 @@ class RepairUpdate(_message.Message):
     UNHELD_RANGES_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
     SELECTED_RATIO_FIELD_NUMBER: _builtins.int
+    STORE_COUNT_FIELD_NUMBER: _builtins.int
     repair_id: _builtins.str
     keyspace: _builtins.str
     message: _builtins.str
@@ -373,6 +374,8 @@ class RepairUpdate(_message.Message):
     """Whether this update is sent only because RepairRequest.trace was set."""
     selected_ratio: _builtins.float
     """The fraction of all tokens to which the result applies."""
+    store_count: _builtins.int
+    """The number of stores that were compared, including the coordinator's. Only the store of an application has it."""
     @_builtins.property
     def statistics(self) -> Global___RepairStatistics:
         """The counters so far, summed over all peers."""
@@ -416,14 +419,20 @@ class RepairUpdate(_message.Message):
         unheld_ranges: _abc.Iterable[Global___TokenRange] | None = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
         selected_ratio: _builtins.float | None = ...,
+        store_count: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_selected_ratio", b"_selected_ratio", "selected_ratio", b"selected_ratio", "statistics", b"statistics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_selected_ratio", b"_selected_ratio", "_store_count", b"_store_count", "selected_ratio", b"selected_ratio", "statistics", b"statistics", "store_count", b"store_count"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_selected_ratio", b"_selected_ratio", "faults", b"faults", "keyspace", b"keyspace", "message", b"message", "notes", b"notes", "previews", b"previews", "progress", b"progress", "repair_id", b"repair_id", "rows_to_move", b"rows_to_move", "selected_ratio", b"selected_ratio", "skipped", b"skipped", "state", b"state", "statistics", b"statistics", "trace", b"trace", "unheld_ranges", b"unheld_ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_selected_ratio", b"_selected_ratio", "_store_count", b"_store_count", "faults", b"faults", "keyspace", b"keyspace", "message", b"message", "notes", b"notes", "previews", b"previews", "progress", b"progress", "repair_id", b"repair_id", "rows_to_move", b"rows_to_move", "selected_ratio", b"selected_ratio", "skipped", b"skipped", "state", b"state", "statistics", b"statistics", "store_count", b"store_count", "trace", b"trace", "unheld_ranges", b"unheld_ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__selected_ratio: _TypeAlias = _typing.Literal["selected_ratio"]  # noqa: Y015
     _WhichOneofArgType__selected_ratio: _TypeAlias = _typing.Literal["_selected_ratio", b"_selected_ratio"]  # noqa: Y015
+    _WhichOneofReturnType__store_count: _TypeAlias = _typing.Literal["store_count"]  # noqa: Y015
+    _WhichOneofArgType__store_count: _TypeAlias = _typing.Literal["_store_count", b"_store_count"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__selected_ratio) -> _WhichOneofReturnType__selected_ratio | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__store_count) -> _WhichOneofReturnType__store_count | None: ...
 
 Global___RepairUpdate: _TypeAlias = RepairUpdate  # noqa: Y015
 
@@ -834,6 +843,7 @@ class RangeSummary(_message.Message):
     DUE_AT_FIELD_NUMBER: _builtins.int
     STALLED_FIELD_NUMBER: _builtins.int
     NOT_ASKED_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     repaired_at: _builtins.float
     """The start time of the last repair with all replicas. It is unset if there was none."""
@@ -845,6 +855,8 @@ class RangeSummary(_message.Message):
     """The time of the next scheduled repair. It is unset if none is scheduled."""
     stalled: _builtins.bool
     """Whether the range has gone unrepaired for longer than the repair period allows."""
+    incomplete: _builtins.bool
+    """Whether a repair has not completed since repaired_at. Only the store of an application reports this."""
     @_builtins.property
     def token_range(self) -> Global___TokenRange: ...
     @_builtins.property
@@ -864,10 +876,11 @@ class RangeSummary(_message.Message):
         due_at: _builtins.float | None = ...,
         stalled: _builtins.bool = ...,
         not_asked: _abc.Iterable[_builtins.str] | None = ...,
+        incomplete: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_due_at", b"_due_at", "_repaired_at", b"_repaired_at", "due_at", b"due_at", "repaired_at", b"repaired_at", "token_range", b"token_range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_due_at", b"_due_at", "_repaired_at", b"_repaired_at", "differences_last", b"differences_last", "due_at", b"due_at", "keyspace", b"keyspace", "not_asked", b"not_asked", "purged_version", b"purged_version", "repaired_at", b"repaired_at", "stalled", b"stalled", "token_range", b"token_range"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_due_at", b"_due_at", "_repaired_at", b"_repaired_at", "differences_last", b"differences_last", "due_at", b"due_at", "incomplete", b"incomplete", "keyspace", b"keyspace", "not_asked", b"not_asked", "purged_version", b"purged_version", "repaired_at", b"repaired_at", "stalled", b"stalled", "token_range", b"token_range"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__due_at: _TypeAlias = _typing.Literal["due_at"]  # noqa: Y015
     _WhichOneofArgType__due_at: _TypeAlias = _typing.Literal["_due_at", b"_due_at"]  # noqa: Y015

@@ -21,6 +21,7 @@ from gossiper_tools.nodetool.render import (
 from gossiper_tools.nodetool.repair_report import format_age
 from gossiper_tools.nodetool.ring import format_partition_counts, partition_counts_to_json
 from peerkit.logs import escape_unprintable, format_rfc3339
+from peerkit.port_ranges import collapse_port_ranges
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import DescribeReplicaResponse, DescribeRingResponse, SummarizeRepairsResponse
@@ -59,6 +60,8 @@ class ReplicaSummary:
     """The current time according to the node."""
     unreachable_replicas: tuple[str, ...] = ()
     """The replicas whose repair history could not be fetched."""
+    is_incomplete: bool = False
+    """Whether a later repair did not complete."""
 
     @classmethod
     def from_responses(
@@ -75,7 +78,8 @@ class ReplicaSummary:
         unreachable_replicas = {
             name for summary in ranges if not summary.HasField("repaired_at") for name in summary.not_asked
         }
-        return cls(*counts, oldest_repair_time, summaries.now, tuple(sorted(unreachable_replicas)))
+        is_incomplete = any(summary.incomplete for summary in ranges)
+        return cls(*counts, oldest_repair_time, summaries.now, tuple(sorted(unreachable_replicas)), is_incomplete)
 
     def format_lines(self) -> list[str]:
         """Return the lines of the text output. The row count excludes tombstones, to match what clients see."""
@@ -83,6 +87,8 @@ class ReplicaSummary:
         unknown_text = f"(unknown while {names} cannot be reached)"
         unrepaired_text = unknown_text if self.unreachable_replicas else "(not fully repaired yet)"
         last_repair = unrepaired_text if self.repaired_at is None else format_age(self.repaired_at, self.now)
+        if self.is_incomplete:
+            last_repair += "; the latest attempt did not complete"
         if self.row_count is None:  # Only repairs read the store of a Replicator.
             return [format_field("Last repair", last_repair)]
         return [
@@ -97,6 +103,7 @@ class ReplicaSummary:
             "row_count": None if self.row_count is None else self.row_count - self.tombstone_count,
             "tombstone_count": None if self.row_count is None else self.tombstone_count,
             "repaired_at": format_rfc3339(self.repaired_at or 0),
+            "repair_incomplete": self.is_incomplete,
         }
 
 
@@ -125,7 +132,7 @@ def format_info(
         format_field("Endpoint", escape_unprintable(info.endpoint)),
         format_field("Heartbeat", info.heartbeat),
         format_field("Gossip interval (s)", f"{info.interval_seconds:g}"),
-        format_field("Seeds", escape_unprintable(" ".join(info.seeds)) or "(none)"),
+        format_field("Seeds", escape_unprintable(" ".join(collapse_port_ranges(info.seeds))) or "(none)"),
         format_field("Release version", escape_unprintable(info.release_version)),
         format_field("Status", escape_unprintable(info.status) or "(none)"),
         format_field("Health", "serving" if info.serving else f"not serving: {escape_unprintable(info.health_reason)}"),

@@ -22,6 +22,8 @@ _STATE_LABELS: Final = {
 _DEPARTED_STATUSES: Final = frozenset({"LEFT", "removed"})
 #: The gossip key that every sharded node publishes from its first message on.
 _ROSTER_DIGEST_KEY: Final = "antientropy.roster"
+#: The prefix of the gossip keys by which a member serves a store of its application. A value is ``keyspace,store``.
+_REPLICA_KEY_PREFIX: Final = "REPLICA_"
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +97,12 @@ class Member:
     def host_id(self) -> str | None:
         """The member's host ID, or None if it has not published one."""
         return self.values.get("HOST_ID")
+
+    @property
+    def stores(self) -> dict[str, str]:
+        """The name of the store that the member serves, by keyspace. Stores without a name are omitted."""
+        offers = [value.partition(",") for key, value in self.values.items() if key.startswith(_REPLICA_KEY_PREFIX)]
+        return {keyspace: store for keyspace, _, store in offers if store}
 
     @property
     def serving(self) -> bool:

@@ -200,7 +200,7 @@ def format_range_summaries(ranges: Sequence[RangeSummary], now: float, *, show_a
             *_format_range_cells(entry, now, "unknown" if entry.not_asked else "never"),
             f"{entry.differences_last:,}" if entry.repaired_at else "-",
             format_due_time(entry.due_at, now) if entry.due_at else "-",
-            "stalled" if entry.stalled else "ok",
+            "stalled" if entry.stalled else "incomplete" if entry.incomplete else "ok",
         ]
         for entry in visible_ranges
     ]
@@ -214,6 +214,8 @@ def format_range_summaries(ranges: Sequence[RangeSummary], now: float, *, show_a
         lines.append(
             f"... and {len(ranges) - len(visible_ranges):,} more, which are no older than these; use -v to show all"
         )
+    if any(entry.incomplete for entry in ranges):
+        lines += ["", "incomplete: a later repair did not complete; run 'nodetool repair' to see why"]
     if unknown_ranges:
         unreachable_replicas = ", ".join(
             map(escape_unprintable, sorted({name for entry in unknown_ranges for name in entry.not_asked}))
@@ -382,6 +384,8 @@ def format_repair_summary(update: RepairUpdate, mode: str, *, verbose: bool) -> 
     }[state]
     lines = [f"{headline} in {format_duration(statistics.elapsed_seconds)}"]
     lines += format_statistics(statistics, mode, is_incomplete=_is_incomplete(update))
+    if update.store_count:
+        lines.append(format_field("  Stores compared", update.store_count))
     lines.append(format_field("  Repair ID", to_single_line(update.repair_id)))
     lines += _format_findings(update, verbose=verbose)
     if state in {"completed", "partial"}:

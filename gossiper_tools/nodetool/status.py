@@ -28,6 +28,7 @@ from gossiper_tools.nodetool.ring import (
 from gossiper_tools.progress import should_use_color
 from peerkit.cli import seconds
 from peerkit.logs import escape_unprintable
+from peerkit.port_ranges import collapse_port_ranges
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import DescribeRingResponse
@@ -95,7 +96,23 @@ def format_status(view: StatusView, *, color: bool, width: int | None) -> str:
     cluster_line = f"Cluster: {escape_unprintable(view.view.cluster_name)}\n"
     if view.ring is not None:
         cluster_line += f"Replication factor: {format_replication_factor(view.ring)}\n"
+    blocks += _format_stores(view.members)
     return cluster_line + "\n".join(blocks) + "".join(f"\nNote: {note}" for note in _build_notes(view))
+
+
+def _format_stores(members: Sequence[Member]) -> list[str]:
+    """Return a table of the named stores and the live members that serve each, or nothing if there is no such store."""
+    stores: dict[tuple[str, str], list[Member]] = {}
+    for member in members:
+        for keyspace_and_store in member.stores.items():
+            stores.setdefault(keyspace_and_store, []).append(member)
+    rows = [("Keyspace", "Store", "Served by")]
+    for (keyspace, store), serving_members in sorted(stores.items()):
+        endpoints = " ".join(collapse_port_ranges(member.endpoint for member in serving_members if member.alive))
+        rows.append(
+            (escape_unprintable(keyspace), escape_unprintable(store), escape_unprintable(endpoints) or "(none is up)")
+        )
+    return ["\n".join(format_table(rows)) + "\n"] if stores else []
 
 
 def _format_partitions(member: Member) -> str:
@@ -150,6 +167,7 @@ def status_to_json(view: StatusView) -> dict[str, Any]:
             "host_id": member.host_id,
             "generation": member.view.generation or None,
             "evidence_age_seconds": message_to_dict(member.view)["evidence_age_seconds"],
+            "stores": member.stores,
             "serving": member.serving,
             "health_reason": member.health_reason,
         }

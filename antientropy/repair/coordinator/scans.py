@@ -48,6 +48,7 @@ class ScanClient:
             while not (response := await self._poll(endpoint)).is_finished:
                 if response.rows_read != rows_read:
                     rows_read, progressed_at = response.rows_read, clock()
+                    self._progress.set_fraction_done(self._progress.fraction_done)  # A start waits while updates come.
                 elif clock() - progressed_at > limits.NO_PROGRESS_SECONDS_MAX:
                     return (
                         f"has scanned no row for {limits.NO_PROGRESS_SECONDS_MAX:g} s: its store does not respond, or "

@@ -452,7 +452,8 @@ class RepairSession:
             self._state_machine.restart()
             return False
         for flow, sums in sums_by_flow.items():
-            keys = tuple(map(context.replica.to_application_key, sums.first_keys))
+            named_keys = map(context.replica.to_application_key, sums.first_keys)
+            keys = tuple(key if isinstance(key, bytes) else str(key).encode() for key in named_keys)
             self._progress.add_preview(*flow, replace(sums, first_keys=keys))
         return True
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing
-from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -34,7 +33,7 @@ from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.progress import RepairProgress
 from antientropy.repair.rpc.client import PeerClient
 from antientropy.repair.rpc.codec import TransferResult
-from antientropy.replica.row_io import apply_rows, read_rows
+from antientropy.replica.row_io import read_rows
 
 Tokens = NDArray[np.uint64]
 Result = TypeVar("Result")
@@ -58,9 +57,9 @@ class SkipReport:
         self._state_machine.record_skipped(client.endpoint if client else LOCAL, skipped.tokens, is_source=is_source)
         for row in skipped.listed:
             if len(self._tokens_by_description) < SKIPPED_ROWS_LISTED_MAX:
-                named_row = replace(row, key=self._context.replica.to_application_key(row.key))
+                key = self._context.replica.to_application_key(row.key)
                 endpoint = client.endpoint if client else self._context.local_endpoint
-                self._tokens_by_description[named_row.describe(endpoint)] = row.token
+                self._tokens_by_description[f"row {key!r} on {endpoint} {row.reason}"] = row.token
 
     def describe(self) -> tuple[str, ...]:
         """Return a clause for each of the first skipped rows, and one that counts the others."""
@@ -172,7 +171,7 @@ class SyncTask:
 
     async def _apply(self, rows: Sequence[Row]) -> None:
         context, unstored = self._context, SkippedRows()
-        self._progress.add_rows_applied(await context.run_in_thread(apply_rows, context.replica.store, rows, unstored))
+        self._progress.add_rows_applied(await context.replica.apply_rows(rows, unstored, context.run_in_thread))
         self._progress.add_rows_streamed(len(rows) - len(unstored.tokens))
         self._skip_report.add(None, unstored, is_source=False)
 

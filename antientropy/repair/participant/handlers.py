@@ -60,7 +60,7 @@ from antientropy.repair.rpc.client import PeerClient, ThrottleFunction
 from antientropy.repair.rpc.pacing import Assembler, Pacer
 from antientropy.repair.rpc.transport import CallError, PeerTransport
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
-from antientropy.replica.row_io import apply_rows, read_rows
+from antientropy.replica.row_io import read_rows
 from antientropy.replica.watermarks import WatermarkStore
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import LogLimiter, get_logger
@@ -144,8 +144,8 @@ class RowHandlers:
             rows = await self._registry.run_in_thread(codec.decode_rows, chunk, session.token_range)
             await self._registry.close_snapshot(session)
             await self._wait_for_throttle(session, request.ByteSize())
-            store = self._registry.replicas[session.keyspace].store
-            rows_applied += await self._registry.run_in_thread(apply_rows, store, rows, skipped)
+            replica = self._registry.replicas[session.keyspace]
+            rows_applied += await replica.apply_rows(rows, skipped, self._registry.run_in_thread)
             rows_received += len(rows)
             if len(skipped.tokens) > TOKENS_PER_REQUEST_MAX:
                 raise PeerMessageError(f"more than {TOKENS_PER_REQUEST_MAX} rows of one stream cannot be stored")

@@ -11,7 +11,7 @@ These rules hold for a scanned replica:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -23,9 +23,8 @@ from antientropy.core.tokens import BUCKETS, TokenRange
 from antientropy.errors import StoreError
 from antientropy.repair.participant.sessions import SessionRegistry
 from antientropy.repair.rpc.transport import CallError
-from antientropy.replica.indexed import in_thread
 from antientropy.replica.scanned import ScannedReplica
-from antientropy.stores.scanned import application_threads
+from antientropy.stores.application import run_blocking
 from antientropy.v1 import repair_pb2 as pb
 
 #: How long a request, or a stop, waits for the end of a scan.
@@ -102,24 +101,24 @@ class Scanner:
         replica = self._registry.replicas[keyspace]
         try:
             if isinstance(replica, ScannedReplica):
-                read = replica.check_rows if is_check else replica.scan
+                read = replica.check_merged_rows if is_check else replica.scan
                 await self._run_with_lease(keyspace, scan, partial(read, scan.count_rows))
             elif is_check:
-                await in_thread(application_threads, replica.check_rows, scan.count_rows)
+                await run_blocking(replica.check_rows, scan.count_rows)
             else:
                 return "this keyspace is a RowStore here, which cannot be repaired with a Replicator"
         except StoreError as error:
             return str(error)[: limits.SCAN_ERROR_CHARACTERS_MAX] or repr(error)
         return ""
 
-    async def _run_with_lease(self, keyspace: str, scan: _Scan, function: Callable[[], None]) -> None:
+    async def _run_with_lease(self, keyspace: str, scan: _Scan, function: Callable[[], Awaitable[None]]) -> None:
         leases, clock = self._registry.leases, asyncio.get_running_loop().time
         while not leases.acquire_partitions(keyspace, _ALL_PARTITIONS, ""):
             await _pause(scan)
         try:
             while leases.find_session(keyspace, _ALL_PARTITIONS, clock()) is not None:
                 await _pause(scan)
-            await in_thread(application_threads, function)
+            await function()
         finally:
             leases.release_partitions(keyspace, _ALL_PARTITIONS)
 

@@ -11,6 +11,8 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
 
+from peerkit.port_ranges import collapse_port_ranges
+
 #: The longest host name that DNS allows (RFC 1035), plus brackets, a colon and a port.
 ENDPOINT_LENGTH_MAX: Final = 253 + 8
 #: The syntax of a host name. Underscores are allowed because Docker gives services names such as ``stack_app``.
@@ -130,14 +132,8 @@ def expand_port_range(text: str) -> tuple[str, ...]:
 
 def format_port_ranges(endpoints: Iterable[str]) -> str:
     """Return a sorted list of ``endpoints`` for a message, with consecutive ports as ``host:first-last``."""
-    addresses = set(map(parse_endpoint, endpoints))
-    parts = []
-    for host, port in sorted(addresses):
-        if (host, port - 1) not in addresses:
-            parts.append(format_endpoint(host, port))
-        elif (host, port + 1) not in addresses:
-            parts[-1] += f"-{port}"
-    return ", ".join(parts)
+    addresses = sorted(set(map(parse_endpoint, endpoints)))
+    return ", ".join(collapse_port_ranges(format_endpoint(host, port) for host, port in addresses))
 
 
 @lru_cache(maxsize=1_024)  # Every lookup of a member checks its argument, and parsing an address is slow.

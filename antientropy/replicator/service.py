@@ -1,0 +1,216 @@
+"""The repair service of a member's replicators, which repairs stores instead of members.
+
+These rules hold:
+
+1. One member of each store participates in a repair. If it has vanished, and another serves its store, the repair is
+   repeated with that one.
+2. Every repair is recorded in the shared status, whoever has started it. Any member can therefore summarize them, even
+   after their coordinators have been recycled.
+3. An attempt that lacks only stores whose members are all down needs no retry, because their return requests a repair.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Collection, Mapping
+from contextlib import aclosing
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from antientropy.core.hashing import token_of
+from antientropy.core.modes import RepairMode
+from antientropy.core.repair_status import Attempt, Completion, RepairStatus
+from antientropy.core.tokens import TokenRange
+from antientropy.errors import RepairRequestError
+from antientropy.repair.membership import get_aliases, select_ranges
+from antientropy.repair.models import RangeSummary, RepairOptions, RepairState, RepairUpdate, ReplicaDescription
+from antientropy.repair.rpc.transport import PeerTransport
+from antientropy.repair.service import RepairService
+from antientropy.replica.scanned import ScannedReplica
+from antientropy.replicator.pushes import is_receiving
+from antientropy.replicator.replicas import GossipMembership, Stores, get_identity, has_stopped, is_up
+from antientropy.replicator.status import SharedStatus
+from antientropy.stores.application import ApplicationStore
+from gossiper import AsyncGossiper, EndpointView, Gossiper
+from peerkit.rpc.admission import REPAIR_ADMIN
+from peerkit.rpc.lazy import add_lazy_service
+
+if TYPE_CHECKING:
+    import grpc.aio
+
+#: The number of stopped replicas that a result names. Rollouts can leave hundreds within a day.
+_STOPPED_NAMED_MAX: Final = 10
+#: The number of times that a repair is repeated by rule 1. Workers may be recycled faster than a repair finishes.
+_REPEATS_MAX: Final = 2
+
+
+class ReplicatorService(RepairService):
+    """Serves and repairs the keyspaces of one member, from its start to its stop.
+
+    Attributes:
+        applications: The functions of each keyspace.
+        statuses: The shared status of each keyspace whose replicator has started.
+    """
+
+    def __init__(
+        self,
+        gossiper: Gossiper | AsyncGossiper,
+        applications: Mapping[str, ApplicationStore],
+        transport: PeerTransport | None,
+    ) -> None:
+        self.applications: Final = applications
+        self.statuses: Final[dict[str, SharedStatus]] = {}
+        self._gossiper = gossiper
+        replicas = {keyspace: ScannedReplica(application) for keyspace, application in applications.items()}
+        membership = GossipMembership(gossiper)
+        super().__init__(replicas, membership, transport=transport, get_credentials=lambda: gossiper.credentials)
+
+    def register(self, server: grpc.aio.Server) -> None:
+        """Register the RPCs for peers and for ``nodetool``."""
+        super().register(server)
+        add_lazy_service(server, REPAIR_ADMIN, self._register_admin, lambda: self._is_started)
+
+    def _register_admin(self, server: grpc.aio.Server) -> None:
+        from antientropy.repair.admin import RepairAdmin  # noqa: PLC0415 - loaded on first use
+
+        RepairAdmin(self).register(server)
+
+    async def describe(self, keyspace: str) -> ReplicaDescription:
+        """Describe the keyspace. Every member of a store holds all rows, and not only the one that a repair uses."""
+        description, stores = await super().describe(keyspace), Stores(self._gossiper, keyspace).list_all()
+        endpoints = sorted(view.endpoint for views in stores.values() for view in views if not has_stopped(view))
+        return replace(description, held_ratios=dict.fromkeys(endpoints, 1.0))
+
+    async def summarize(self, keyspace: str, *, ask_peers: bool = False) -> list[RangeSummary]:  # noqa: ARG002 - no need
+        """Report when the keyspace was last repaired with all of its current stores, and how later repairs ended."""
+        shared = self._get_status(keyspace)
+        attempt, _, completion, failed_at = shared.status
+        is_repaired = completion.stores_hash == self._hash_stores(keyspace)
+        has_lost_coordinator = not attempt.has_ended and not shared.is_repairing
+        summary = RangeSummary(
+            keyspace=keyspace,
+            token_range=TokenRange.full(),
+            repaired_at=completion.started_at / 1000 if is_repaired else None,
+            purged_version=0,
+            differences_last=completion.differences if is_repaired else 0,
+            incomplete=failed_at > completion.started_at or has_lost_coordinator,
+        )
+        return [summary]
+
+    def _get_status(self, keyspace: str) -> SharedStatus:
+        self._get_replica(keyspace)
+        if keyspace not in self.statuses:
+            raise RepairRequestError(f"the replicator of keyspace {keyspace} is starting; try again")
+        return self.statuses[keyspace]
+
+    def _hash_stores(self, keyspace: str) -> int:
+        stores = Stores(self._gossiper, keyspace).list_all()
+        return token_of(repr(sorted(name for name in stores if not all(map(has_stopped, stores[name])))).encode())
+
+    async def repair(
+        self, keyspace: str, options: RepairOptions | None = None, **_: Any
+    ) -> AsyncGenerator[RepairUpdate, None]:
+        """Repair the stores that ``options`` selects, by rule 1. Only the last update has a final state."""
+        self._check_started()
+        if not self._gossiper.has_joined:  # It would complete the repair as the only replica.
+            raise RepairRequestError(f"cannot repair, because {self._gossiper.not_ready_reason()}")
+        options = options or RepairOptions()
+        vanished: list[EndpointView] = []
+        with self._get_status(keyspace).announce_repair():
+            for repeat_count in range(_REPEATS_MAX + 1):
+                peers, replaceable = self._choose_peers(keyspace, options, vanished), []
+                async with aclosing(self._repair_once(keyspace, options, peers)) as updates:
+                    async for update in updates:
+                        if update.skipped and repeat_count < _REPEATS_MAX:
+                            replaceable = await self._find_replaceable(keyspace, peers, update)
+                        if replaceable:
+                            message = f"{replaceable[0].endpoint} has vanished; repeating the repair with its store"
+                            yield RepairUpdate(update.repair_id, message, RepairState.PREPARING, 0, update.statistics)
+                        else:
+                            yield update
+                if not replaceable:
+                    return
+                vanished += replaceable
+
+    def _choose_peers(
+        self, keyspace: str, options: RepairOptions, vanished: Collection[EndpointView]
+    ) -> dict[str, EndpointView]:
+        """Return one member for each other store. A member that ``options`` names represents its store."""
+
+        def rank(view: EndpointView) -> tuple[bool, bool]:
+            is_unusable = not view.alive or get_identity(view) in map(get_identity, vanished)
+            return get_aliases(view.endpoint).isdisjoint(options.peers), is_unusable
+
+        return {name: min(views, key=rank) for name, views in Stores(self._gossiper, keyspace).list_peers().items()}
+
+    async def _find_replaceable(
+        self, keyspace: str, peers: Mapping[str, EndpointView], result: RepairUpdate
+    ) -> list[EndpointView]:
+        """Return the members that ``result`` has skipped because they are gone, and whose store has another."""
+        member, replaceable = self._get_status(keyspace).member, []
+        for name, views in Stores(member, keyspace).list_others(is_up).items():
+            peer = peers.get(name)
+            if peer is None or peer.endpoint not in result.skipped:
+                continue
+            identities = set(map(get_identity, views))
+            # A member that still replies has reported an error of its store, which a repetition could conceal.
+            if get_identity(peer) not in identities or (
+                len(identities) > 1 and not await is_receiving(member, keyspace, peer.endpoint)
+            ):
+                replaceable.append(peer)
+        return replaceable
+
+    async def _repair_once(
+        self, keyspace: str, options: RepairOptions, peers: Mapping[str, EndpointView]
+    ) -> AsyncGenerator[RepairUpdate, None]:
+        """Repair with ``peers``, and record the outcome by rule 2."""
+        shared, stores_hash = self._get_status(keyspace), self._hash_stores(keyspace)
+        ranges = select_ranges(keyspace, options, self.membership, Stores(self._gossiper, keyspace).build_ring(peers))
+        selected = {endpoint for selection in ranges for endpoint in selection.peers}
+        if options.force:
+            selected = set(filter(self.membership.is_alive, selected))
+        has_all_rows = [selection.token_range for selection in ranges] == [TokenRange.full()]
+        is_attempt = has_all_rows and len(selected) == len(peers) and not options.is_restricted
+        attempt, result = shared.status.create_attempt(int(shared.wall_clock() * 1000)), None
+        if is_attempt:
+            shared.update(RepairStatus(attempt))
+        try:
+            async with aclosing(self._follow(keyspace, options, ranges, None)) as updates:
+                async for update in updates:
+                    if update.is_last:
+                        result = self._add_stores(keyspace, update, len(selected))
+                    yield result or update
+        finally:
+            outcome = self._describe_outcome(keyspace, attempt, stores_hash, result)
+            if is_attempt:
+                shared.update(outcome)
+            elif options.mode is not RepairMode.PREVIEW:
+                shared.update(RepairStatus(failed_at=outcome.failed_at))
+
+    def _describe_outcome(
+        self, keyspace: str, attempt: Attempt, stores_hash: int, result: RepairUpdate | None
+    ) -> RepairStatus:
+        """Return what the end of ``attempt`` adds to the status. It has no ``result`` if it was broken off."""
+        settled = Attempt(attempt.started_at, has_ended=True, failure_count=0)
+        if result is not None and result.state is RepairState.COMPLETED:
+            completion = Completion(attempt.started_at, stores_hash, result.statistics.rows_differing)
+            return RepairStatus(settled, completion=completion)
+        stores = Stores(self._gossiper, keyspace).list_all().values()
+        down_endpoints = {view.endpoint for views in stores if not any(map(is_up, views)) for view in views}
+        if result is not None and result.skipped and down_endpoints.issuperset(result.skipped):
+            return RepairStatus(settled, failed_at=attempt.started_at)
+        return RepairStatus(attempt._replace(has_ended=True), failed_at=attempt.started_at)
+
+    def _add_stores(self, keyspace: str, result: RepairUpdate, peer_count: int) -> RepairUpdate:
+        """Return the last update with the number of stores that were compared, and the names of the stopped ones."""
+        if result.state in {RepairState.COMPLETED, RepairState.PARTIAL}:
+            local_prefix = f"{self.membership.local_endpoint} "
+            # A fault without a range names a replica that was skipped altogether.
+            faults = [fault for fault in result.faults if not fault.token_ranges]
+            count = 1 + peer_count - sum(not fault.reason.startswith(local_prefix) for fault in faults)
+            message = f"{result.message}; {count} store{'' if count == 1 else 's'} compared"
+            result = replace(result, message=message, store_count=count)
+        stores = Stores(self._gossiper, keyspace)
+        if stopped := sorted(stores.list_others(has_stopped).keys() - stores.list_peers().keys()):
+            note = f"{len(stopped)} stopped replica(s) not repaired: {', '.join(stopped[:_STOPPED_NAMED_MAX])}"
+            result = replace(result, message=f"{result.message}; {note}", notes=(*result.notes, note))
+        return result

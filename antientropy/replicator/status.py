@@ -1,0 +1,145 @@
+"""Keeps one member's copy of the repair status of a keyspace, and records the causes for a repair in it.
+
+:mod:`antientropy.core.repair_status` says when a repair is due. These causes request one:
+
+1. A store joins or returns, because it was sent no pushes meanwhile. A further member of a store that is up does not.
+2. A member ends without announcing its stop, because its last push may have reached only some stores.
+3. A push is missed. The first miss of a store is urgent, and so is the first success after misses. Those in between
+   wait for the backoff.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from antientropy.core.repair_status import RepairStatus
+from antientropy.gossip import build_gossip_key, publish_changes
+from antientropy.replicator.replicas import Stores, has_stopped, is_up
+from gossiper import AsyncGossiper, EndpointView, EventsMissed, GossipError
+
+#: The prefix of the gossiped status of a member that is coordinating a repair.
+_REPAIRING_MARK: Final = "repairing:"
+
+
+class SharedStatus:
+    """The status of one keyspace, from one start of a member to its stop.
+
+    Args:
+        member: The member.
+        keyspace: The name of the keyspace.
+        wall_clock: A function that returns the current time in seconds since the epoch.
+
+    Attributes:
+        status: The current status. Change it with :meth:`update`.
+        attempted_at: The time of the event loop at which the last attempt ended, or else started. Delays count from it,
+            so that they do not depend on the clocks of other hosts.
+    """
+
+    def __init__(self, member: AsyncGossiper, keyspace: str, wall_clock: Callable[[], float]) -> None:
+        self.wall_clock: Final = wall_clock
+        self.member: Final = member
+        self._stores = Stores(member, keyspace)
+        self._key = build_gossip_key("REPAIRS_", keyspace)
+        self._clock = asyncio.get_running_loop().time
+        self.status, self.attempted_at = RepairStatus(), self._clock()
+        self._repair_count = 0
+        self._up_views: dict[str, EndpointView] = {}
+        """The members that serve a store and are up, as of the last event, by endpoint."""
+        self._missing_stores: set[str] = set()
+        """The stores that have missed this member's last push."""
+        self._has_changed = asyncio.Event()
+
+    def update(self, status: RepairStatus) -> None:
+        """Merge ``status`` into the current one, and have the result published."""
+        merged = self.status.merge(status)
+        if merged.attempt != self.status.attempt:
+            self.attempted_at = self._clock()
+        if merged != self.status:
+            self.status = merged
+            self._has_changed.set()
+
+    def request_repair(self, *, is_urgent: bool = True) -> None:
+        """Make a repair due."""
+        self.update(self.status.add_request(is_urgent=is_urgent))
+
+    def record_push(self, store: str, *, is_missed: bool) -> None:
+        """Record the outcome of a push, by rule 3."""
+        was_missed = store in self._missing_stores
+        if is_missed:
+            self._missing_stores.add(store)
+            self.request_repair(is_urgent=not was_missed)
+        elif was_missed:
+            self._missing_stores.remove(store)
+            if self.status.is_owed:
+                self.request_repair()
+
+    @property
+    def is_repairing(self) -> bool:
+        """Whether this member, or another that is up, is coordinating a repair of any kind."""
+        values = (view.metadata.get(self._key, "") for view in self._up_views.values())
+        return self._repair_count > 0 or any(value.startswith(_REPAIRING_MARK) for value in values)
+
+    @contextmanager
+    def announce_repair(self) -> Iterator[None]:
+        """Show the other members that this one is coordinating a repair."""
+        self._repair_count += 1
+        self._has_changed.set()
+        try:
+            yield
+        finally:
+            self._repair_count -= 1
+            self._has_changed.set()
+
+    def load(self) -> None:
+        """Adopt the status of the cluster that this member has joined. The members that it finds are no arrivals."""
+        for views in self._stores.list_all().values():
+            for view in views:
+                self._merge_view(view)
+                if is_up(view):
+                    self._up_views[view.endpoint] = view
+        # Without the age of the last attempt, workers that live for less than an interval would never repair.
+        if started_at := self.status.attempt.started_at:
+            self.attempted_at -= max(0.0, self.wall_clock() - started_at / 1000)
+
+    async def follow_members(self) -> None:
+        """Apply the changes of the other members until the task is cancelled."""
+        async for event in self.member.events():
+            if isinstance(event, EventsMissed):
+                self._up_views.clear()
+                self.load()
+                self.request_repair()
+            elif (view := getattr(event, "new", None)) and view.endpoint != self.member.endpoint:
+                self._merge_view(view)  # This comes first, so that an attempt that it brings settles no request.
+                self._track_member(view)
+
+    def _merge_view(self, view: EndpointView) -> None:
+        self.update(RepairStatus.decode(view.metadata.get(self._key, "").removeprefix(_REPAIRING_MARK)))
+
+    def _track_member(self, view: EndpointView) -> None:
+        """Apply rules 1 and 2."""
+        old = self._up_views.pop(view.endpoint, None)
+        has_restarted = old is not None and old.generation != view.generation
+        if old is not None and old.alive and (has_restarted or not (is_up(view) or has_stopped(view))):
+            self.request_repair()
+        name = self._stores.get_name(view)
+        if name is None or not is_up(view):
+            return
+        if (old is None or has_restarted) and name not in map(self._stores.get_name, self._up_views.values()):
+            self.request_repair()
+        self._up_views[view.endpoint] = view
+
+    async def publish_changes(self) -> None:
+        """Publish each change until the task is cancelled."""
+        while True:
+            await self._has_changed.wait()
+            self._has_changed.clear()
+            await self.publish()
+
+    async def publish(self) -> None:
+        """Publish the status if it has changed."""
+        mark = _REPAIRING_MARK if self._repair_count else ""
+        with suppress(GossipError):  # Gossip has ended, so the others repair this store when it returns.
+            await publish_changes(self.member, {self._key: mark + self.status.encode()})
