@@ -32,6 +32,9 @@ LIVENESS_TESTS: Final = "gossiper/core/detection/test_monitors_rules.py gossiper
 ROLE_TESTS: Final = (
     "gossiper/coordination/election/test_leadership_rules.py gossiper/coordination/jobs/test_job_rules.py"
 )
+REPLICATOR_TESTS: Final = " ".join(
+    f"antientropy/replicator/test_{name}.py" for name in ("pushes", "summaries", "shared_stores", "automatic_repairs")
+)
 
 #: Maps a name to a module and its test files, which are relative to ``tests/``. List only fast files.
 TARGETS: Final = {
@@ -67,6 +70,12 @@ TARGETS: Final = {
         "antientropy/map/test_map_table.py antientropy/map/test_map_replication.py",
     ),
     "map_replication": ("antientropy/map/replication.py", "antientropy/map/test_map_replication.py"),
+    "repair_status": ("antientropy/core/repair_status.py", "antientropy/core/test_repair_status.py"),
+    "pushes": ("antientropy/replicator/pushes.py", REPLICATOR_TESTS),
+    "replicator_status": ("antientropy/replicator/status.py", REPLICATOR_TESTS),
+    "replicator_triggers": ("antientropy/replicator/triggers.py", REPLICATOR_TESTS),
+    "replicator_service": ("antientropy/replicator/service.py", REPLICATOR_TESTS),
+    "scanned": ("antientropy/stores/scanned.py", "antientropy/replicator/test_replicator.py"),
     "roster": ("antientropy/sharded/core/roster.py", "antientropy/sharded/core/test_roster.py"),
     "quorum": ("antientropy/sharded/core/quorum.py", "antientropy/sharded/core/test_quorum.py"),
     "placement": ("antientropy/sharded/core/placement.py", "antientropy/sharded/core/test_placement.py"),
@@ -141,9 +150,9 @@ def print_results(results: list[dict[str, Any]]) -> None:
                 print(f"{result['path']}:{mutant['line']}: {mutant['outcome']} ({mutant['operator']})")
                 print(mutant["diff"], end="\n\n")
     columns = (*OUTCOMES, "candidates", "wording")
-    print(f"{'module':18}{'score':>7}" + "".join(f"{column:>11}" for column in columns))
+    print(f"{'module':21}{'score':>7}" + "".join(f"{column:>11}" for column in columns))
     for result in results:
-        print(f"{result['name']:18}{result['percent']:6.1f}%" + "".join(f"{result[column]:11}" for column in columns))
+        print(f"{result['name']:21}{result['percent']:6.1f}%" + "".join(f"{result[column]:11}" for column in columns))
 
 
 def main() -> int:

@@ -167,7 +167,7 @@ class RepairUpdate:
         notes: Human-readable limitations of the result that are not faults.
         selected_ratio: The fraction of all tokens to which the result applies. Only the last update has it.
         store_count: The number of stores that a ``Replicator`` has compared, including the coordinator's. Only the
-            last update of a completed or partial repair has it.
+            last update has it.
     """
 
     repair_id: str

@@ -165,19 +165,17 @@ class ReplicatorService(RepairService):
         """Repair with ``peers``, and record the outcome by rule 2."""
         shared, stores_hash = self._get_status(keyspace), self._hash_stores(keyspace)
         ranges = select_ranges(keyspace, options, self.membership, Stores(self._gossiper, keyspace).build_ring(peers))
-        selected = {endpoint for selection in ranges for endpoint in selection.peers}
-        if options.force:
-            selected = set(filter(self.membership.is_alive, selected))
-        has_all_rows = [selection.token_range for selection in ranges] == [TokenRange.full()]
-        is_attempt = has_all_rows and len(selected) == len(peers) and not options.is_restricted
-        attempt, result = shared.status.create_attempt(int(shared.wall_clock() * 1000)), None
+        is_attempt = not options.is_restricted and any(
+            selection.token_range.is_full and len(selection.peers) == len(peers) for selection in ranges
+        )
+        attempt, result = shared.status.create_attempt(shared.get_time()), None
         if is_attempt:
             shared.update(RepairStatus(attempt))
         try:
             async with aclosing(self._follow(keyspace, options, ranges, None)) as updates:
                 async for update in updates:
                     if update.is_last:
-                        result = self._add_stores(keyspace, update, len(selected))
+                        result = self._add_stores(keyspace, update)
                     yield result or update
         finally:
             outcome = self._describe_outcome(keyspace, attempt, stores_hash, result)
@@ -200,15 +198,11 @@ class ReplicatorService(RepairService):
             return RepairStatus(settled, failed_at=attempt.started_at)
         return RepairStatus(attempt._replace(has_ended=True), failed_at=attempt.started_at)
 
-    def _add_stores(self, keyspace: str, result: RepairUpdate, peer_count: int) -> RepairUpdate:
+    def _add_stores(self, keyspace: str, result: RepairUpdate) -> RepairUpdate:
         """Return the last update with the number of stores that were compared, and the names of the stopped ones."""
         if result.state in {RepairState.COMPLETED, RepairState.PARTIAL}:
-            local_prefix = f"{self.membership.local_endpoint} "
-            # A fault without a range names a replica that was skipped altogether.
-            faults = [fault for fault in result.faults if not fault.token_ranges]
-            count = 1 + peer_count - sum(not fault.reason.startswith(local_prefix) for fault in faults)
-            message = f"{result.message}; {count} store{'' if count == 1 else 's'} compared"
-            result = replace(result, message=message, store_count=count)
+            noun = "store" if result.store_count == 1 else "stores"
+            result = replace(result, message=f"{result.message}; {result.store_count} {noun} compared")
         stores = Stores(self._gossiper, keyspace)
         if stopped := sorted(stores.list_others(has_stopped).keys() - stores.list_peers().keys()):
             note = f"{len(stopped)} stopped replica(s) not repaired: {', '.join(stopped[:_STOPPED_NAMED_MAX])}"

@@ -6,6 +6,8 @@
 2. A member ends without announcing its stop, because its last push may have reached only some stores.
 3. A push is missed. The first miss of a store is urgent, and so is the first success after misses. Those in between
    wait for the backoff.
+
+A member that is cut off can learn late of an attempt that had started before its request. It then repeats the request.
 """
 
 from __future__ import annotations
@@ -39,12 +41,14 @@ class SharedStatus:
     """
 
     def __init__(self, member: AsyncGossiper, keyspace: str, wall_clock: Callable[[], float]) -> None:
-        self.wall_clock: Final = wall_clock
+        self._wall_clock = wall_clock
         self.member: Final = member
         self._stores = Stores(member, keyspace)
         self._key = build_gossip_key("REPAIRS_", keyspace)
         self._clock = asyncio.get_running_loop().time
         self.status, self.attempted_at = RepairStatus(), self._clock()
+        self._requested_at = 0
+        """The time of this member's last request, until it learns of a new attempt."""
         self._repair_count = 0
         self._up_views: dict[str, EndpointView] = {}
         """The members that serve a store and are up, as of the last event, by endpoint."""
@@ -52,9 +56,17 @@ class SharedStatus:
         """The stores that have missed this member's last push."""
         self._has_changed = asyncio.Event()
 
+    def get_time(self) -> int:
+        """Return the current time in the unit of the status."""
+        return int(self._wall_clock() * 1000)
+
     def update(self, status: RepairStatus) -> None:
         """Merge ``status`` into the current one, and have the result published."""
         merged = self.status.merge(status)
+        if merged.attempt.started_at != self.status.attempt.started_at:
+            if merged.attempt.started_at < self._requested_at:
+                merged = merged.add_request(is_urgent=False)
+            self._requested_at = 0  # A clock that is ahead causes only one needless repair.
         if merged.attempt != self.status.attempt:
             self.attempted_at = self._clock()
         if merged != self.status:
@@ -63,6 +75,7 @@ class SharedStatus:
 
     def request_repair(self, *, is_urgent: bool = True) -> None:
         """Make a repair due."""
+        self._requested_at = self.get_time()
         self.update(self.status.add_request(is_urgent=is_urgent))
 
     def record_push(self, store: str, *, is_missed: bool) -> None:
@@ -102,7 +115,7 @@ class SharedStatus:
                     self._up_views[view.endpoint] = view
         # Without the age of the last attempt, workers that live for less than an interval would never repair.
         if started_at := self.status.attempt.started_at:
-            self.attempted_at -= max(0.0, self.wall_clock() - started_at / 1000)
+            self.attempted_at -= max(0, self.get_time() - started_at) / 1000
 
     async def follow_members(self) -> None:
         """Apply the changes of the other members until the task is cancelled."""

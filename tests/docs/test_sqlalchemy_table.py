@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 from example_programs import EXAMPLES, Program, Programs
+from pages import read_page
 
 from gossiper import Gossiper
 
@@ -109,7 +110,7 @@ def test_plain_sql_arrives_without_a_repair(
 ) -> None:
     a, b = databases
     first_worker, _, node = start_without_repairs(programs, eventually, a, a, b)
-    a.insert("milk", body="'one litre'")
+    a.execute(re.findall(r"```sql\n(.*?)```", read_page("own-store.md"), re.DOTALL)[0])
     eventually(lambda: b.read_rows() == a.read_rows(), "the insert arrives")
     b.execute(f"UPDATE notes SET title = 'tea', body = NULL, updated_at = {NEXT_VERSION}")
     eventually(lambda: a.read_rows() == b.read_rows(), "the update arrives")

@@ -26,7 +26,7 @@ README_PATH = "../README.md"
 Eventually = Callable[..., None]
 
 
-def test_toy_store_is_repaired_as_shown(tmp_path: Path) -> None:
+def test_toy_store_is_replicated_as_shown(eventually: Eventually) -> None:
     example = ROOT / "examples" / "toy_store.py"
     assert find_example(README_PATH, "Replicator(") in example.read_text()
     with ExitStack() as exit_stack:
@@ -45,11 +45,11 @@ def test_toy_store_is_repaired_as_shown(tmp_path: Path) -> None:
 
         assert type_in(second, b"get city\n") == b"None\n"
         assert type_in(first, b"put city Paris\nget city\n") == b"Paris\n"
+        eventually(lambda: type_in(second, b"get city\n") == b"Paris\n", "the write arrives without a repair")
         nodetool = [sys.executable, "-m", "gossiper_tools.nodetool", "--cluster", "toy"]
         subprocess.run([*nodetool, "status", "--wait-alive", "2"], capture_output=True, check=True)
         output = subprocess.check_output([*nodetool, "repair"], stderr=subprocess.STDOUT, text=True)
         assert_output_matches(dict(find_sessions(README_PATH))["nodetool --cluster toy repair"], output)
-        assert type_in(second, b"get city\n") == b"Paris\n"
 
 
 def test_second_member_takes_over_the_job_and_the_map(tmp_path: Path, eventually: Eventually) -> None:

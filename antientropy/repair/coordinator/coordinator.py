@@ -403,6 +403,7 @@ class RepairCoordinator:
             unheld_ranges=unheld_ranges,
             notes=tuple(self._notes),
             selected_ratio=compute_token_ratio(compared_ranges),
+            store_count=1 + len(self._participating_peers) if self.context.replica.is_scanned else None,
         )
 
     def _summarize_outcome(self) -> tuple[RepairState, str]:

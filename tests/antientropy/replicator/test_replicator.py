@@ -6,14 +6,14 @@ import asyncio
 import errno
 import os
 import tempfile
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from itertools import pairwise
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from replicated_dicts import Rows, Store, break_off, in_cluster, number_rows, start
 
 from antientropy import (
     VALUE_BYTES_MAX,
@@ -22,7 +22,6 @@ from antientropy import (
     MemoryRowStore,
     RepairError,
     RepairState,
-    RepairUpdate,
     Replicator,
     ShardedNode,
 )
@@ -30,69 +29,8 @@ from antientropy.core import hashing
 from gossiper import AsyncGossiper, Gossiper, LifecycleError
 from gossiper.testing import MemoryCluster, run
 
-Rows = dict[Any, tuple[int, Any]]
-Scenario = Callable[[MemoryCluster], Awaitable[None]]
 #: The node whose store is faulty.
 SIDES = pytest.mark.parametrize("side", [0, 1], ids=["coordinator", "peer"])
-
-
-class Store:
-    def __init__(self, rows: Rows, interval_seconds: float | None = None, keyspace: str = "kv") -> None:
-        self.rows, self.interval_seconds, self.keyspace = dict(rows), interval_seconds, keyspace
-        self.scan: Callable[[], Any] = self.list_rows
-        self.merge: Callable[[Any], object] = self.store_rows
-        self.received: list[Any] = []
-        self.scanned_at: list[float] = []
-        self._clock = asyncio.get_running_loop().time
-
-    def attach(self, member: AsyncGossiper) -> None:
-        self.member = member
-        self.replicator = AsyncReplicator(
-            member, self.keyspace, self._scan, self._merge, interval_seconds=self.interval_seconds
-        )
-
-    def _scan(self) -> Any:
-        self.scanned_at.append(self._clock())
-        return self.scan()
-
-    def _merge(self, rows: list[Any]) -> None:
-        self.merge(rows)
-
-    def list_rows(self) -> list[Any]:
-        return [(key, *row) for key, row in self.rows.items()]
-
-    def store_rows(self, rows: Iterable[Any]) -> None:
-        for key, version, value in rows:
-            self.received.append(key)
-            if key not in self.rows or version > self.rows[key][0]:
-                self.rows[key] = version, value
-
-    async def repair(self, expected: RepairState = RepairState.COMPLETED) -> RepairUpdate:
-        result = await self.replicator.repair()
-        assert result.state is expected, result.message
-        return result
-
-
-async def start(cluster: MemoryCluster, *contents: Rows, interval_seconds: float | None = None) -> list[Store]:
-    stores = [Store(rows, interval_seconds) for rows in contents]
-    for store in stores:
-        await cluster.start_node(setup=store.attach)
-    await cluster.converged()
-    return stores
-
-
-def in_cluster(scenario: Scenario) -> None:
-    """Run the decorated function immediately."""
-
-    async def main() -> None:
-        async with MemoryCluster() as cluster:
-            await scenario(cluster)
-
-    run(main())
-
-
-def number_rows(count: int) -> Rows:
-    return {f"key{number}": (1, f"value{number}") for number in range(count)}
 
 
 # -- rows --------------------------------------------------------------------------------------------------------------
@@ -190,11 +128,6 @@ def test_keyspaces_are_separate() -> None:
 
 
 # -- faults of the store -----------------------------------------------------------------------------------------------
-
-
-def break_off() -> Iterator[Any]:
-    yield "early", 1, "v"
-    raise OSError("cursor lost")
 
 
 @SIDES
@@ -303,6 +236,54 @@ def test_merge_that_stores_another_value_is_noticed() -> None:
         assert "'k'" in (await a.repair(RepairState.PARTIAL)).message
 
 
+@SIDES
+def test_merged_rows_may_expire_while_one_comes_back(side: int) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores = await start(cluster, {}, {})
+        expiring, stores[1 - side].rows = stores[side], number_rows(100)
+        expiring.merge = lambda rows: expiring.store_rows(row for row in rows if row[0] == "key50")
+        await stores[0].repair()
+        message = (await stores[0].repair(RepairState.PARTIAL)).message
+        assert all(word in message for word in ("commit", "version", "expired")), message
+
+
+def test_merge_that_changes_the_versions_is_noticed() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, number_rows(3), {})
+        b.merge = lambda rows: b.store_rows((key, version + 5, value) for key, version, value in rows)
+        assert "trigger" in (await a.repair(RepairState.PARTIAL)).message
+
+
+@pytest.mark.parametrize("result", [(1, "new"), (1, "old"), (2, "damaged")])
+@pytest.mark.parametrize("index", [0, 4999])
+def test_one_row_that_comes_back_older_or_damaged_is_noticed(index: int, result: tuple[int, str]) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, dict.fromkeys(range(5000), (2, "new")), dict.fromkeys(range(5000), (0, "old")))
+        b.merge = lambda rows: b.store_rows((index, *result) if row[0] == index else row for row in rows)
+        assert f"1 merged row(s), such as {index}," in (await a.repair(RepairState.PARTIAL)).message
+
+
+def test_repair_after_a_passed_check_scans_only_once() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, number_rows(1), {})
+        await a.repair()
+        await a.repair()
+        assert (len(a.scanned_at), len(b.scanned_at)) == (2, 3)
+
+
+@SIDES
+@pytest.mark.parametrize("key", ["städte", 7, b"\xff"])
+def test_skipped_key_is_named_as_the_application_wrote_it(side: int, key: object) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores = await start(cluster, {key: (1, "one")}, {key: (1, "other")})
+        assert f"row {key!r} on" in (await stores[side].repair(RepairState.PARTIAL)).message
+
+
 def test_no_concurrent_repair_completes_over_a_merge_that_stores_nothing() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -409,86 +390,72 @@ def test_views_that_differ_or_change_do_not_fail_a_repair(monkeypatch: pytest.Mo
         assert a.rows == b.rows == c.rows
 
 
-# -- automatic repairs -------------------------------------------------------------------------------------------------
+# -- async functions ---------------------------------------------------------------------------------------------------
 
 
-def test_cluster_repairs_once_per_interval_even_if_a_replica_has_failed() -> None:
+@SIDES
+@pytest.mark.parametrize("kind", ["generator", "list", "stream"])
+def test_async_functions_run_on_the_event_loop(side: int, kind: str) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        a, b, c = await start(cluster, {}, {}, {}, interval_seconds=100)
-        await asyncio.sleep(350)
-        assert len(a.scanned_at) == len(c.scanned_at) == 4
-        await cluster.kill(a.member)
-        c.rows = number_rows(1)
-        await cluster.wait_until(lambda: b.rows == c.rows, timeout_seconds=110)
+        loop, store = asyncio.get_running_loop(), Store(number_rows(600))
+
+        async def generate() -> AsyncIterator[Any]:
+            for row in store.list_rows():
+                await asyncio.sleep(0)
+                assert asyncio.get_running_loop() is loop
+                yield row
+
+        async def query() -> Any:
+            return generate() if kind == "stream" else [row async for row in generate()]
+
+        async def merge(rows: list[Any]) -> None:
+            await asyncio.sleep(0.1)
+            store.store_rows(rows)
+
+        def attach(member: AsyncGossiper) -> None:
+            # A lambda hides that the function is async.
+            functions: Any = (generate, merge) if kind == "generator" else (query, lambda rows: merge(rows))  # noqa: PLW0108
+            store.replicator = AsyncReplicator(member, "kv", *functions, interval_seconds=None)
+
+        await cluster.start_node(setup=attach)
+        (plain,) = await start(cluster, {"other": (1, "v")})
+        await (store, plain)[side].repair()
+        assert store.rows == plain.rows == number_rows(600) | {"other": (1, "v")}
+        plain.put("pushed")
+        await cluster.wait_until(lambda: store.rows == plain.rows, timeout_seconds=1)
 
 
-@pytest.mark.parametrize("absence", ["restart", "partition", "join"])
-@pytest.mark.parametrize("index", [0, 2])
-def test_replica_is_repaired_soon_after_it_appears(absence: str, index: int) -> None:
+def test_async_scan_that_fails_is_named_and_closed() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        stores = await start(cluster, {}, {}, {}, interval_seconds=3600)
-        await asyncio.sleep(70)
-        absent = stores.pop(index)
-        stores[0].rows = number_rows(3)
-        if absence == "restart":
-            await cluster.kill(absent.member)
-            await cluster.restart(absent.member)
-        elif absence == "partition":
-            cluster.partition(absent.member, [store.member for store in stores])
-            await asyncio.sleep(40)
-            cluster.heal()
-        else:
-            (absent,) = await start(cluster, {}, interval_seconds=3600)
-        await cluster.wait_until(lambda: absent.rows == number_rows(3), timeout_seconds=20)
+        generators = []
+
+        async def generate() -> AsyncIterator[Any]:
+            for number in range(1000):
+                yield number, -1, "v"
+
+        async def query() -> Any:
+            generators.append(generate())
+            return generators[-1]
+
+        await cluster.start_node(setup=lambda g: AsyncReplicator(g, "kv", query, len, interval_seconds=None))
+        (plain,) = await start(cluster, {})
+        assert "-1" in (await plain.repair(RepairState.FAILED)).message
+        assert await anext(generators[0], None) is None
 
 
-@pytest.mark.slow
-def test_rollout_keeps_the_minimum_distance() -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        *stores, witness = await start(cluster, *[number_rows(1)] * 9, interval_seconds=3600)
-        await asyncio.sleep(70)
-        for store in stores:
-            await cluster.stop(store.member)
-            store.rows = {}
-            await cluster.restart(store.member)
-            await asyncio.sleep(5)
-        await asyncio.sleep(100)
-        assert all(store.rows for store in stores)
-        assert min(later - earlier for earlier, later in pairwise(witness.scanned_at)) >= 30
-        assert len(witness.scanned_at) <= 5
+@pytest.mark.parametrize("error", [StopIteration, SystemExit])
+@pytest.mark.parametrize("function", ["scan", "merge"])
+def test_exception_that_asyncio_treats_specially_only_fails_the_repair(function: str, error: type[Exception]) -> None:
+    def throw(*_: object) -> None:
+        raise error
 
-
-def test_failed_automatic_repair_is_logged_and_repeated(caplog: pytest.LogCaptureFixture) -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        a, b = await start(cluster, number_rows(1), {}, interval_seconds=3600)
-        b.scan = break_off
-        await cluster.wait_until(lambda: "automatic" in caplog.text)
-        b.scan = b.list_rows
-        await cluster.wait_until(lambda: a.rows == b.rows)
-
-
-@pytest.mark.parametrize("fault", ["scan fails", "crash"])
-def test_another_replica_takes_over_from_a_faulty_coordinator(fault: str) -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        a, b, c = await start(cluster, {}, number_rows(1), {}, interval_seconds=3600)
-        a.scan = break_off
-        if fault == "crash":
-            await cluster.wait_until(lambda: bool(a.scanned_at))
-            await cluster.kill(a.member)
-        await cluster.wait_until(lambda: b.rows == c.rows, timeout_seconds=80)
-
-
-def test_nothing_is_scanned_without_an_interval() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, b = await start(cluster, number_rows(1), {})
-        await asyncio.sleep(100)
-        assert a.scanned_at == b.scanned_at == []
+        setattr(b, function, throw)
+        assert error.__name__ in (await a.replicator.repair()).message
 
 
 # -- misuse ------------------------------------------------------------------------------------------------------------
@@ -505,6 +472,21 @@ def test_misuse_is_rejected() -> None:
         Replicator(g, "other", list, len, interval_seconds=0)
     with pytest.raises(TypeError, match="merge"):
         Replicator(g, "other", list, wrong)
+    with pytest.raises(TypeError, match="scan"):
+        Replicator(g, "other", cast("Any", []), len)
+    with pytest.raises(TypeError, match="generator"):
+        Replicator(g, "other", list, cast("Any", break_off))
+    with pytest.raises(TypeError, match="store"):
+        Replicator(g, "other", list, len, store=cast("Any", Path("a.db")))
+    for name in "", "two\nlines", "x" * 513:
+        with pytest.raises(ValueError, match="printable"):
+            Replicator(g, "other", list, len, store=name)
+    for name in "postgresql://me:hunter2@db1/shop", "redis://:hunter2@db1", "host=db1 password=hunter2":
+        with pytest.raises(ValueError, match="password") as error:
+            Replicator(g, "other", list, len, store=name)
+        assert "hunter2" not in str(error.value)
+    for number, name in enumerate(["postgresql://me:***@db1:5432/shop", "redis://me@db1:6379/0", "x" * 512]):
+        Replicator(g, f"valid{number}", list, len, store=name)
     with pytest.raises(TypeError, match="AsyncGossiper"):
         AsyncReplicator(wrong, "other", list, len)
     with pytest.raises(RepairError, match="not running"):

@@ -308,6 +308,7 @@ async def test_status_json(run: Run) -> None:
         "host_id": HOST_IDS[0],
         "generation": 1_700_000_001,
         "evidence_age_seconds": 0.5,
+        "stores": {},
         "serving": True,
         "health_reason": None,
     }
@@ -623,7 +624,7 @@ async def test_info(run: Run) -> None:
         "Endpoint               : 127.0.0.1:7000\n"
         "Heartbeat              : 101\n"
         "Gossip interval (s)    : 0.1\n"
-        "Seeds                  : 127.0.0.1:7000 127.0.0.1:7001\n"
+        "Seeds                  : 127.0.0.1:7000-7001\n"
         "Release version        : 0.1.0\n"
         "Status                 : NORMAL\n"
         "Health                 : serving\n",

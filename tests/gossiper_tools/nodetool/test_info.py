@@ -39,6 +39,7 @@ def test_summary_as_json() -> None:
         "row_count": 1_000,
         "tombstone_count": 100,
         "repaired_at": "2027-01-15T07:59:59.000Z",
+        "repair_incomplete": False,
     }
     assert make_summary(None).to_json()["repaired_at"] is None
     assert ReplicaSummary.from_responses(pb.DescribeReplicaResponse(row_count=1), None).repaired_at is None

@@ -254,6 +254,7 @@ async def test_ranges_are_summarized(run: Run) -> None:
             "due_time": "2026-01-02T05:05:45.000Z",
             "stalled": False,
             "not_asked": [],
+            "incomplete": False,
         },
         {
             "keyspace": "kv",
@@ -265,6 +266,7 @@ async def test_ranges_are_summarized(run: Run) -> None:
             "due_time": "2026-01-02T03:04:00.000Z",
             "stalled": True,
             "not_asked": [],
+            "incomplete": False,
         },
     ]
     assert (json_result.json["ranges"][0]["repaired_time"], json_result.json["ranges"][0]["due_time"]) == (None, None)

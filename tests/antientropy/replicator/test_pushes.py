@@ -1,0 +1,236 @@
+"""What ``push`` delivers, on dicts in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tracemalloc
+from typing import Any
+
+import pytest
+from replicated_dicts import HOUR, Rows, Store, count_scans, fail, in_cluster, start, start_settled
+
+from antientropy import VALUE_BYTES_MAX, AsyncReplicator, Replicator
+from gossiper import Gossiper, LifecycleError, RemoteError
+from gossiper.testing import MemoryCluster
+
+
+def count_misses(store: Store) -> float:
+    samples = store.member.metrics.samples()
+    return sum(sample.value for sample in samples if sample.name == "antientropy_missed_pushes_total")
+
+
+async def start_async_store(cluster: MemoryCluster, merge: Any) -> Any:
+    return await cluster.start_node(setup=lambda g: AsyncReplicator(g, "kv", list, merge, interval_seconds=None))
+
+
+def test_rows_arrive_unchanged_and_cause_no_scan() -> None:
+    rows: Rows = {"1": (0, b"1"), b"1": (2**64 - 1, 1), 1: (1, None), "": (1, ""), "k" * 502: (1, "é")}
+    rows |= {f"large{number}": (1, bytes(VALUE_BYTES_MAX - 1)) for number in range(3)}
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, c = await start_settled(cluster, 3)
+        a.replicator.push((key, *row) for key, row in rows.items())
+        await asyncio.sleep(0.01)
+        assert b.rows == c.rows == rows
+        await asyncio.sleep(70)
+        assert (a.received, count_scans([a, b, c]), count_misses(a)) == ([], 0, 0)
+
+
+@pytest.mark.parametrize(
+    "row",
+    [("k", 1.5, "v"), ("k", -1, "v"), ("k", 1), (None, 1, "v"), ("k" * 503, 1, "v"), ("k", 1, bytes(VALUE_BYTES_MAX))],
+    ids=range(6),
+)
+def test_invalid_row_raises_before_any_is_sent(row: Any) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {}, {})
+        with pytest.raises(ValueError, match="invalid row"):
+            a.replicator.push([("valid", 1, "v"), row])
+        a.put("later")
+        await asyncio.sleep(1)
+        assert b.received == ["later"]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [([1, 1], b"sa", b"sb", b"sv"), ([1, -1], b"sa", b"sb", b"", b""), ([1, 1], b"sa", b"s\xff", b"", b""), (1,)],
+)
+def test_malformed_push_is_rejected_in_full(arguments: Any) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {}, {})
+        with pytest.raises(RemoteError):
+            await a.member.call(b.member.endpoint, "replicator/kv/push", *arguments)
+        assert b.received == []
+
+
+def test_writes_during_a_call_share_the_next_in_which_each_key_occurs_once() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {}, {})
+        calls: list[Any] = []
+        b.merge = calls.append
+        cluster.network.delay(a.member.endpoint, b.member.endpoint, 0.1)
+        for row in ("first", 1, "v"), ("parent", 2, "old"), ("child", 1, "v"), ("parent", 3, "new"), ("parent", 1, "x"):
+            a.replicator.push([row])
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(1)
+        assert calls == [[("first", 1, "v")], [("parent", 3, "new"), ("child", 1, "v")]]
+
+
+def test_store_that_does_not_reply_delays_no_other() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, c = await start(cluster, {}, {}, {})
+        cluster.network.hang(b.member.endpoint)
+        for number in range(3):
+            a.put(number)
+            await asyncio.sleep(0.01)
+            assert c.rows == a.rows
+
+
+def test_short_failure_is_retried_and_a_longer_one_is_counted_and_logged(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {}, {})
+        for seconds, miss_count in (1.5, 0), (2.5, 1):
+            b.merge = fail
+            a.put(seconds.hex())
+            await asyncio.sleep(seconds)
+            b.merge = b.store_rows
+            await asyncio.sleep(5)
+            assert (len(b.rows), count_misses(a), caplog.text.count("has missed")) == (1, miss_count, miss_count)
+        assert caplog.text.count("Traceback") == 1
+        assert "outage" in caplog.records[-1].getMessage()
+
+
+@pytest.mark.parametrize("absence", ["stop", "kill"])
+def test_store_that_is_down_is_skipped_without_a_warning(absence: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, _ = await start(cluster, {}, {}, {})
+        await getattr(cluster, absence)(b.member)
+        await cluster.converged()
+        (new,) = await start(cluster, {})
+        for store in a, new:
+            store.put("key")
+        await asyncio.sleep(20)
+        assert count_misses(a) == count_misses(new) == 0
+
+
+def test_stop_delivers_what_is_queued() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, c = await start_settled(cluster, 3)
+        cluster.network.delay(a.member.endpoint, b.member.endpoint, 0.1)
+        for version in range(5_000):
+            a.put(f"key{version % 3_000}", version)
+        await cluster.stop(a.member)
+        assert a.rows == b.rows == c.rows
+        await asyncio.sleep(70)
+        assert count_scans([b, c]) == 0
+
+
+def test_stop_waits_only_for_the_grace_period(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await start_async_store(cluster, lambda _: asyncio.sleep(100))
+        (a,), clock = await start(cluster, {}), asyncio.get_running_loop().time
+        a.put("key")
+        stopped_at = clock()
+        await cluster.stop(a.member)
+        assert clock() - stopped_at == pytest.approx(a.member.config.shutdown_grace_seconds, abs=0.5)
+        assert "has missed" in caplog.text
+
+
+@pytest.mark.parametrize("join_seconds", [0, 20])
+def test_rows_wait_for_the_start_and_the_join(join_seconds: int) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start(cluster, {}), Store({})
+        if join_seconds:
+            cluster.network.hang(a.member.endpoint)
+        await cluster.start_node(setup=lambda g: (new.attach(g), new.put("before")), wait=False)
+        new.put("after")
+        await asyncio.sleep(join_seconds)
+        cluster.network.resume(a.member.endpoint)
+        await cluster.wait_until(lambda: a.rows == new.rows, timeout_seconds=10)
+
+
+def test_memory_is_bounded_while_nothing_can_be_sent() -> None:
+    replicator = Replicator(Gossiper("toy"), "kv", list, len)
+    tracemalloc.start()
+    try:
+        for number in range(500):
+            replicator.push([(number, 1, bytes(100_000))])
+        assert 16 * 2**20 < tracemalloc.get_traced_memory()[1] < 18 * 2**20
+    finally:
+        tracemalloc.stop()
+
+
+def test_push_from_a_forked_process_raises(monkeypatch: pytest.MonkeyPatch) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,) = await start(cluster, {}, interval_seconds=HOUR)
+        with monkeypatch.context() as patch, pytest.raises(LifecycleError, match="fork"):  # noqa: PT012
+            patch.setattr(os, "getpid", lambda: 1)
+            a.put("key")
+
+
+def test_merges_do_not_overlap_and_outlast_their_callers() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        steps: list[str] = []
+
+        async def merge(rows: list[Any]) -> None:
+            steps.append("begin")
+            await asyncio.sleep(8)
+            steps.append("commit")
+
+        await start_async_store(cluster, merge)
+        for store in await start(cluster, {}, {}):
+            store.put("key")
+        await asyncio.sleep(60)
+        assert len(steps) >= 4
+        assert steps == ["begin", "commit"] * (len(steps) // 2)
+
+
+def test_merge_that_hangs_is_abandoned() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        keys: list[str] = []
+
+        async def merge(rows: list[Any]) -> None:
+            keys.append(rows[0][0])
+            await asyncio.sleep(HOUR if keys == ["hangs"] else 0)
+
+        await start_async_store(cluster, merge)
+        (a,) = await start(cluster, {})
+        for key in "hangs", "later":
+            a.put(key)
+            await asyncio.sleep(125)
+        assert keys == ["hangs", "later"]
+
+
+@pytest.mark.parametrize(("merge_seconds", "expected"), [(1, ["begin", "commit"]), (4, ["begin"])])
+def test_no_merge_runs_after_the_stop(merge_seconds: int, expected: list[str]) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        steps: list[str] = []
+
+        async def merge(rows: list[Any]) -> None:
+            steps.append("begin")
+            await asyncio.sleep(merge_seconds)
+            steps.append("commit")
+
+        member = await start_async_store(cluster, merge)
+        for store in await start(cluster, {}, {}):
+            store.put("key")
+        await asyncio.sleep(0.1)
+        await cluster.stop(member)
+        assert steps == expected
+        await asyncio.sleep(10)
+        assert steps == expected

@@ -1,0 +1,94 @@
+"""What the repair service of a replicator reports to ``nodetool``, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from replicated_dicts import Store, fail, in_cluster, number_rows, start, start_settled
+
+from antientropy import RepairMode, RepairOptions, RepairState, TokenRange
+from gossiper.testing import MemoryCluster
+
+
+def get_service(store: Store) -> Any:
+    """Return the service that the admin RPCs call. A member in virtual time has no gRPC port."""
+    return store.replicator._keyspaces.get_service()
+
+
+async def summarize(store: Store) -> Any:
+    await asyncio.sleep(1)
+    (summary,) = await get_service(store).summarize("kv")
+    return summary
+
+
+async def repair(store: Store, **options: Any) -> Any:
+    return [update async for update in get_service(store).repair("kv", RepairOptions(**options))][-1]
+
+
+def test_every_member_reports_the_last_complete_repair_and_a_later_failure() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, number_rows(3), {})
+        summary = await summarize(b)
+        assert (summary.repaired_at, summary.incomplete, summary.differences_last) == (None, False, 0)
+        started_at = cluster.clocks[a.member.endpoint].now().wall
+        await a.repair()
+        b.rows["key1"] = 1, "conflict"
+        for is_incomplete in False, True:
+            summary = await summarize(b)
+            assert summary.repaired_at == pytest.approx(started_at, abs=0.01)
+            assert (summary.differences_last, summary.incomplete) == (3, is_incomplete)
+            await a.repair(RepairState.PARTIAL)
+        b.rows["key1"] = 2, "right"
+        await b.repair()
+        summary = await summarize(a)
+        assert (summary.repaired_at > started_at, summary.incomplete) == (True, False)
+        (new,) = await start(cluster, {})
+        assert (await summarize(new)).repaired_at is None
+
+
+@pytest.mark.parametrize("limit", ["hosts", "tokens", "pull", "force", "preview"])
+def test_limited_repair_is_not_a_complete_one_but_its_failure_counts(limit: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, _ = await start(cluster, {}, {}, {})
+        options: dict[str, Any] = {
+            "hosts": {"peers": (b.member.endpoint,)},
+            "tokens": {"token_ranges": (TokenRange(0, 100),)},
+            "pull": {"mode": RepairMode.PULL},
+            "force": {"force": True},
+            "preview": {"mode": RepairMode.PREVIEW},
+        }
+        assert (await repair(a, **options[limit])).state is RepairState.COMPLETED
+        assert (await summarize(b)).repaired_at is None
+        b.scan = fail
+        await repair(a, **options[limit])
+        assert (await summarize(b)).incomplete is (limit != "preview")
+
+
+@pytest.mark.parametrize("ending", ["kill", "cancel"])
+def test_running_repair_is_incomplete_only_once_it_is_broken_off(ending: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, number_rows(1), {})
+        cluster.network.delay(a.member.endpoint, b.member.endpoint, 0.3)
+        task = asyncio.create_task(a.replicator.repair())
+        assert not (await summarize(b)).incomplete
+        assert not (await get_service(a).summarize("kv"))[0].incomplete
+        if ending == "kill":
+            await cluster.kill(a.member)
+        task.cancel()
+        await asyncio.gather(task, asyncio.sleep(20), return_exceptions=True)
+        assert (await summarize(b)).incomplete
+
+
+def test_options_and_descriptions_refer_to_stores() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start_settled(cluster, 2, workers=2)
+        assert (await repair(a, peers=(b.member.endpoint,))).store_count == 2
+        assert [(await repair(store, primary_only=True)).store_count for store in (a, b)] == [2, 1]
+        description = await get_service(a).describe("kv")
+        assert (description.replication_factor, list(description.held_ratios.values())) == (2, [1.0] * 4)

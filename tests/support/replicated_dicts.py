@@ -1,0 +1,108 @@
+"""Dicts with a replicator each, in a cluster in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import Any
+
+from antientropy import AsyncReplicator, RepairState, RepairUpdate
+from gossiper import AsyncGossiper
+from gossiper.testing import MemoryCluster, run
+
+Rows = dict[Any, tuple[int, Any]]
+Scenario = Callable[[MemoryCluster], Awaitable[None]]
+HOUR = 3600.0
+
+
+class Store:
+    """A dict, and the member that serves it last. Several members can serve it if it has a ``name``."""
+
+    def __init__(
+        self, rows: Rows, interval_seconds: float | None = None, keyspace: str = "kv", name: str | None = None
+    ) -> None:
+        self.name = name
+        self.replicators: dict[AsyncGossiper, AsyncReplicator] = {}
+        self.rows, self.interval_seconds, self.keyspace = dict(rows), interval_seconds, keyspace
+        self.scan: Callable[[], Any] = self.list_rows
+        self.merge: Callable[[Any], object] = self.store_rows
+        self.received: list[Any] = []
+        self.scanned_at: list[float] = []
+        self._clock = asyncio.get_running_loop().time
+
+    def attach(self, member: AsyncGossiper) -> None:
+        self.member = member
+        self.replicator = self.replicators[member] = AsyncReplicator(
+            member, self.keyspace, self._scan, self._merge, store=self.name, interval_seconds=self.interval_seconds
+        )
+
+    def _scan(self) -> Any:
+        self.scanned_at.append(self._clock())
+        return self.scan()
+
+    def _merge(self, rows: list[Any]) -> None:
+        self.merge(rows)
+
+    def list_rows(self) -> list[Any]:
+        return [(key, *row) for key, row in self.rows.items()]
+
+    def store_rows(self, rows: Iterable[Any]) -> None:
+        for key, version, value in rows:
+            self.received.append(key)
+            if key not in self.rows or version > self.rows[key][0]:
+                self.rows[key] = version, value
+
+    def put(self, key: Any, version: int = 1, value: Any = "v", *, member: AsyncGossiper | None = None) -> None:
+        self.rows[key] = version, value
+        self.replicators[member or self.member].push([(key, version, value)])
+
+    async def repair(self, expected: RepairState = RepairState.COMPLETED) -> RepairUpdate:
+        result = await self.replicator.repair()
+        assert result.state is expected, result.message
+        return result
+
+
+async def start(cluster: MemoryCluster, *contents: Rows, interval_seconds: float | None = None) -> list[Store]:
+    stores = [Store(rows, interval_seconds) for rows in contents]
+    for store in stores:
+        await cluster.start_node(setup=store.attach)
+    await cluster.converged()
+    return stores
+
+
+def in_cluster(scenario: Scenario) -> None:
+    """Run the decorated function immediately."""
+
+    async def main() -> None:
+        async with MemoryCluster() as cluster:
+            await scenario(cluster)
+
+    run(main(), limit_seconds=10 * HOUR)
+
+
+def number_rows(count: int) -> Rows:
+    return {f"key{number}": (1, f"value{number}") for number in range(count)}
+
+
+def break_off() -> Iterator[Any]:
+    yield "early", 1, "v"
+    raise OSError("cursor lost")
+
+
+def fail(*_: object) -> None:
+    raise ConnectionError("outage")
+
+
+async def start_settled(cluster: MemoryCluster, count: int, *, workers: int = 1) -> list[Store]:
+    """Start empty stores with hourly repairs, and wait until the repairs of their start are over."""
+    stores = [Store({}, HOUR, name=f"db{number}" if workers > 1 else None) for number in range(count)]
+    for store in stores * workers:
+        await cluster.start_node(setup=store.attach)
+    await asyncio.sleep(70)
+    for store in stores:
+        store.scanned_at.clear()
+    return stores
+
+
+def count_scans(stores: Iterable[Store]) -> int:
+    return sum(len(store.scanned_at) for store in stores)
