@@ -96,7 +96,7 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
             db.execute(upsert, [decode_row(table, row) for row in sorted(rows)])
 
     def push_writes(since: datetime, already_pushed: set[Any]) -> set[Any]:
-        """Push each write after `since` once, and return them all. Merged rows are included, which is harmless."""
+        """Push each write after `since` once, and return them all. Merged rows are echoed, and peers ignore them."""
         raw_id: sa.ColumnClause[Any] = sa.column("id")  # This query converts nothing, so an invalid row cannot fail it.
         query = sa.select(raw_id, sa.cast(table.c.updated_at, sa.Text))
         query = query.where(table.c.updated_at > decode_field(table.c.updated_at, encode_field(since)))

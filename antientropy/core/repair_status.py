@@ -1,4 +1,4 @@
-"""What the replicas of an application's store know about its repairs, and when the next one is due.
+"""Records the repairs of an application's store, and computes when the next one is due.
 
 Every member gossips the status, and keeps the highest of each field that it has seen. No member owns it, so it outlasts
 workers that come and go. These rules hold:
@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 DISTANCE_SECONDS_MIN: Final = 30.0
 #: The number of failures beyond which the backoff exceeds any interval.
 _DOUBLINGS_MAX: Final = 32
-_ENCODING_PATTERN: Final = re.compile(r"[0-9]{1,20}(,[0-9]{1,20}){8}")
+_ENCODING_PATTERN: Final = re.compile(r"[0-9]{1,20}(,[0-9]{1,20}){7}")
 
 
 class Attempt(NamedTuple):
@@ -41,10 +41,9 @@ class Request(NamedTuple):
 
 
 class Completion(NamedTuple):
-    """An attempt that has completed, with a hash of the names of its stores and the number of rows that differed."""
+    """An attempt that has completed, with the number of rows that differed."""
 
     started_at: int = 0
-    stores_hash: int = 0
     differences: int = 0
 
 
@@ -83,6 +82,16 @@ class RepairStatus(NamedTuple):
         """Return the attempt that would start at ``now``."""
         started_at = max(now, self.attempt.started_at + 1, self.failed_at + 1)
         return Attempt(started_at, has_ended=False, failure_count=self.attempt.failure_count + 1)
+
+    def add_failure(self, attempt: Attempt, *, needs_retry: bool) -> RepairStatus:
+        """Return the status after ``attempt`` has ended without completing."""
+        ended = Attempt(attempt.started_at, has_ended=True, failure_count=attempt.failure_count if needs_retry else 0)
+        return self.merge(RepairStatus(ended, failed_at=attempt.started_at))
+
+    def add_completion(self, attempt: Attempt, differences: int) -> RepairStatus:
+        """Return the status after ``attempt`` has completed."""
+        ended = Attempt(attempt.started_at, has_ended=True, failure_count=0)
+        return self.merge(RepairStatus(ended, completion=Completion(attempt.started_at, differences)))
 
     def compute_delay_seconds(self, interval_seconds: float) -> float:
         """Return the time from the end of the last attempt to the next one."""

@@ -16,9 +16,8 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from antientropy.core.hashing import token_of
 from antientropy.core.modes import RepairMode
-from antientropy.core.repair_status import Attempt, Completion, RepairStatus
+from antientropy.core.repair_status import RepairStatus
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import RepairRequestError
 from antientropy.repair.membership import get_aliases, select_ranges
@@ -81,17 +80,17 @@ class ReplicatorService(RepairService):
         return replace(description, held_ratios=dict.fromkeys(endpoints, 1.0))
 
     async def summarize(self, keyspace: str, *, ask_peers: bool = False) -> list[RangeSummary]:  # noqa: ARG002 - no need
-        """Report when the keyspace was last repaired with all of its current stores, and how later repairs ended."""
+        """Report when the keyspace was last repaired with all stores, and how later repairs ended."""
         shared = self._get_status(keyspace)
         attempt, _, completion, failed_at = shared.status
-        is_repaired = completion.stores_hash == self._hash_stores(keyspace)
         has_lost_coordinator = not attempt.has_ended and not shared.is_repairing
         summary = RangeSummary(
             keyspace=keyspace,
             token_range=TokenRange.full(),
-            repaired_at=completion.started_at / 1000 if is_repaired else None,
+            repaired_at=completion.started_at / 1000 or None,
             purged_version=0,
-            differences_last=completion.differences if is_repaired else 0,
+            differences_last=completion.differences,
+            due_at=self.clock() if shared.status.is_requested else None,
             incomplete=failed_at > completion.started_at or has_lost_coordinator,
         )
         return [summary]
@@ -101,10 +100,6 @@ class ReplicatorService(RepairService):
         if keyspace not in self.statuses:
             raise RepairRequestError(f"the replicator of keyspace {keyspace} is starting; try again")
         return self.statuses[keyspace]
-
-    def _hash_stores(self, keyspace: str) -> int:
-        stores = Stores(self._gossiper, keyspace).list_all()
-        return token_of(repr(sorted(name for name in stores if not all(map(has_stopped, stores[name])))).encode())
 
     async def repair(
         self, keyspace: str, options: RepairOptions | None = None, **_: Any
@@ -163,8 +158,9 @@ class ReplicatorService(RepairService):
         self, keyspace: str, options: RepairOptions, peers: Mapping[str, EndpointView]
     ) -> AsyncGenerator[RepairUpdate, None]:
         """Repair with ``peers``, and record the outcome by rule 2."""
-        shared, stores_hash = self._get_status(keyspace), self._hash_stores(keyspace)
+        shared = self._get_status(keyspace)
         ranges = select_ranges(keyspace, options, self.membership, Stores(self._gossiper, keyspace).build_ring(peers))
+        # A repair of some stores or some rows settles no request.
         is_attempt = not options.is_restricted and any(
             selection.token_range.is_full and len(selection.peers) == len(peers) for selection in ranges
         )
@@ -178,25 +174,19 @@ class ReplicatorService(RepairService):
                         result = self._add_stores(keyspace, update)
                     yield result or update
         finally:
-            outcome = self._describe_outcome(keyspace, attempt, stores_hash, result)
-            if is_attempt:
-                shared.update(outcome)
+            if result is not None and result.state is RepairState.COMPLETED:
+                if is_attempt:
+                    shared.update(shared.status.add_completion(attempt, result.statistics.rows_differing))
+            elif is_attempt:
+                needs_retry = result is None or not self._lacks_only_down_stores(keyspace, result)
+                shared.update(shared.status.add_failure(attempt, needs_retry=needs_retry))
             elif options.mode is not RepairMode.PREVIEW:
-                shared.update(RepairStatus(failed_at=outcome.failed_at))
+                shared.update(RepairStatus(failed_at=attempt.started_at))
 
-    def _describe_outcome(
-        self, keyspace: str, attempt: Attempt, stores_hash: int, result: RepairUpdate | None
-    ) -> RepairStatus:
-        """Return what the end of ``attempt`` adds to the status. It has no ``result`` if it was broken off."""
-        settled = Attempt(attempt.started_at, has_ended=True, failure_count=0)
-        if result is not None and result.state is RepairState.COMPLETED:
-            completion = Completion(attempt.started_at, stores_hash, result.statistics.rows_differing)
-            return RepairStatus(settled, completion=completion)
+    def _lacks_only_down_stores(self, keyspace: str, result: RepairUpdate) -> bool:
         stores = Stores(self._gossiper, keyspace).list_all().values()
         down_endpoints = {view.endpoint for views in stores if not any(map(is_up, views)) for view in views}
-        if result is not None and result.skipped and down_endpoints.issuperset(result.skipped):
-            return RepairStatus(settled, failed_at=attempt.started_at)
-        return RepairStatus(attempt._replace(has_ended=True), failed_at=attempt.started_at)
+        return bool(result.skipped) and down_endpoints.issuperset(result.skipped)
 
     def _add_stores(self, keyspace: str, result: RepairUpdate) -> RepairUpdate:
         """Return the last update with the number of stores that were compared, and the names of the stopped ones."""

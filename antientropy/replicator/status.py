@@ -6,8 +6,7 @@
 2. A member ends without announcing its stop, because its last push may have reached only some stores.
 3. A push is missed. The first miss of a store is urgent, and so is the first success after misses. Those in between
    wait for the backoff.
-
-A member that is cut off can learn late of an attempt that had started before its request. It then repeats the request.
+4. A member that was cut off learns of an attempt that had started before its own request. It repeats the request.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ class SharedStatus:
         self._repair_count = 0
         self._up_views: dict[str, EndpointView] = {}
         """The members that serve a store and are up, as of the last event, by endpoint."""
-        self._missing_stores: set[str] = set()
+        self._stores_with_miss: set[str] = set()
         """The stores that have missed this member's last push."""
         self._has_changed = asyncio.Event()
 
@@ -61,7 +60,7 @@ class SharedStatus:
         return int(self._wall_clock() * 1000)
 
     def update(self, status: RepairStatus) -> None:
-        """Merge ``status`` into the current one, and have the result published."""
+        """Merge ``status`` into the current one, apply rule 4, and have the result published."""
         merged = self.status.merge(status)
         if merged.attempt.started_at != self.status.attempt.started_at:
             if merged.attempt.started_at < self._requested_at:
@@ -80,19 +79,20 @@ class SharedStatus:
 
     def record_push(self, store: str, *, is_missed: bool) -> None:
         """Record the outcome of a push, by rule 3."""
-        was_missed = store in self._missing_stores
+        was_missed = store in self._stores_with_miss
         if is_missed:
-            self._missing_stores.add(store)
+            self._stores_with_miss.add(store)
             self.request_repair(is_urgent=not was_missed)
         elif was_missed:
-            self._missing_stores.remove(store)
+            self._stores_with_miss.remove(store)
             if self.status.is_owed:
                 self.request_repair()
 
     @property
     def is_repairing(self) -> bool:
         """Whether this member, or another that is up, is coordinating a repair of any kind."""
-        values = (view.metadata.get(self._key, "") for view in self._up_views.values())
+        peers = [view for view in self._up_views.values() if view.endpoint != self.member.endpoint]
+        values = (view.metadata.get(self._key, "") for view in peers)
         return self._repair_count > 0 or any(value.startswith(_REPAIRING_MARK) for value in values)
 
     @contextmanager
@@ -135,12 +135,14 @@ class SharedStatus:
         """Apply rules 1 and 2."""
         old = self._up_views.pop(view.endpoint, None)
         has_restarted = old is not None and old.generation != view.generation
-        if old is not None and old.alive and (has_restarted or not (is_up(view) or has_stopped(view))):
+        is_convicted = not is_up(view) and not has_stopped(view)
+        if old is not None and old.alive and (has_restarted or is_convicted):
             self.request_repair()
         name = self._stores.get_name(view)
         if name is None or not is_up(view):
             return
-        if (old is None or has_restarted) and name not in map(self._stores.get_name, self._up_views.values()):
+        has_arrived = old is None or has_restarted
+        if has_arrived and name not in map(self._stores.get_name, self._up_views.values()):
             self.request_repair()
         self._up_views[view.endpoint] = view
 

@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from typing import Final
 
-from antientropy.errors import RepairError, StoreError
+from antientropy.errors import RepairError, RepairRequestError, StoreError
 from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate
 from antientropy.replicator.replicas import Stores, get_identity, get_preference, is_up
 from antientropy.replicator.status import SharedStatus
@@ -111,6 +111,10 @@ class RepairTriggers:
         """Run a repair, and return the reason why it did not complete, or an empty string."""
         try:
             result = await finish_repair(self._repair(options), report_progress)
+        except RepairRequestError as error:  # It has not started, but must back off like one that has failed.
+            shared = self._shared
+            shared.update(shared.status.add_failure(shared.status.create_attempt(shared.get_time()), needs_retry=True))
+            return str(error)
         except RepairError as error:
             return str(error)
         return "" if result.state is RepairState.COMPLETED else result.message

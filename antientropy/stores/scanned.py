@@ -6,8 +6,9 @@ A repair works on the copy, as Cassandra validates a snapshot. These rules hold:
 2. A row enters the copy only after ``merge`` has accepted it, so a failed write cannot pass for a repaired row.
 3. A repair merges only rows with a higher version than the scanned one. Another value with the same version is
    rejected, because a tie-break would spread a damaged value half of the time.
-4. A later scan must show one merged row unchanged or overwritten, and none older or damaged. A ``merge`` that does not
-   commit, or a trigger that changes versions, would otherwise go unnoticed. The other rows may have expired.
+4. A later scan must show one merged row unchanged, and none older or damaged. A ``merge`` that does not commit, or a
+   trigger that changes versions, would otherwise go unnoticed. The other rows may have expired. Nothing is left to
+   check if later writes have replaced all of them, as happens to a few busy keys.
 """
 
 from __future__ import annotations
@@ -38,8 +39,7 @@ class _MergeCheck:
 
     def __init__(self, merged: dict[bytes, tuple[int, int]]) -> None:
         self._merged = merged
-        self._has_proof = False
-        self._wrong_count = 0
+        self._unchanged_count = self._replaced_count = self._wrong_count = 0
         self._wrong_key = b""
 
     def add(self, rows: list[SpoolRow]) -> None:
@@ -50,9 +50,9 @@ class _MergeCheck:
             has_same_value = hash(value) == value_hash
             if version > merged_version:
                 # Another value shows a later write. The same value with a new version is what a trigger leaves.
-                self._has_proof |= not has_same_value
+                self._replaced_count += not has_same_value
             elif version == merged_version and has_same_value:
-                self._has_proof = True
+                self._unchanged_count += 1
             else:
                 self._wrong_count += 1
                 self._wrong_key = key
@@ -63,7 +63,7 @@ class _MergeCheck:
                 f"{self._wrong_count:,} merged row(s), such as {decode_field(self._wrong_key)!r}, came back older or "
                 "with a conflicting value; merge() must commit newer rows unchanged"
             )
-        if not self._has_proof:
+        if not self._unchanged_count and self._replaced_count < len(self._merged):
             return (
                 f"none of {len(self._merged):,} merged row(s), such as {decode_field(min(self._merged))!r}, came back "
                 "unchanged from scan(): merge() may lack a commit, a trigger or auto_now may have changed the version, "

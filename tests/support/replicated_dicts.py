@@ -106,3 +106,8 @@ async def start_settled(cluster: MemoryCluster, count: int, *, workers: int = 1)
 
 def count_scans(stores: Iterable[Store]) -> int:
     return sum(len(store.scanned_at) for store in stores)
+
+
+def list_workers(cluster: MemoryCluster, store: Store) -> list[AsyncGossiper]:
+    """Return the running members of a store, oldest first."""
+    return [member for member in store.replicators if member in cluster.nodes]

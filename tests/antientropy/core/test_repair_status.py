@@ -12,13 +12,13 @@ STATUSES = st.builds(
     RepairStatus,
     st.builds(Attempt, NUMBERS, st.booleans(), NUMBERS),
     st.builds(Request, NUMBERS, st.booleans()),
-    st.builds(Completion, NUMBERS, NUMBERS, NUMBERS),
+    st.builds(Completion, NUMBERS, NUMBERS),
     NUMBERS,
 )
 
 
 def end(status: RepairStatus, attempt: Attempt, *, has_failed: bool) -> RepairStatus:
-    return status.merge(RepairStatus(Attempt(attempt.started_at, True, attempt.failure_count if has_failed else 0)))
+    return status.add_failure(attempt, needs_retry=True) if has_failed else status.add_completion(attempt, 0)
 
 
 @given(STATUSES, STATUSES, STATUSES)
@@ -32,7 +32,7 @@ def test_encoding_keeps_the_status(status: RepairStatus) -> None:
     assert RepairStatus.decode(status.encode()) == status
 
 
-@given(st.text("0123456789,-x", max_size=16) | st.just("1,1,1,1,1,1,1,1," + "9" * 5000))
+@given(st.text("0123456789,-x", max_size=14) | st.just("1,1,1,1,1,1,1," + "9" * 5000))
 def test_malformed_text_is_the_empty_status(text: str) -> None:
     assert RepairStatus.decode(text) == RepairStatus()
 
@@ -61,3 +61,11 @@ def test_delay_doubles_up_to_the_interval_unless_a_request_is_urgent() -> None:
     assert status.add_request(is_urgent=False).compute_delay_seconds(200) == 200
     urgent = status.add_request(is_urgent=True).add_request(is_urgent=False)
     assert (urgent.compute_delay_seconds(200), urgent.compute_delay_seconds(10)) == (30, 10)
+
+
+def test_end_of_an_attempt_is_recorded() -> None:
+    attempt = RepairStatus().create_attempt(5)
+    status = RepairStatus(attempt)
+    assert status.add_completion(attempt, 7) == RepairStatus(Attempt(5, True, 0), completion=Completion(5, 7))
+    assert status.add_failure(attempt, needs_retry=True) == RepairStatus(Attempt(5, True, 1), failed_at=5)
+    assert status.add_failure(attempt, needs_retry=False) == RepairStatus(Attempt(5, True, 0), failed_at=5)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import AsyncIterator
 from itertools import pairwise
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 from replicated_dicts import HOUR, Store, break_off, count_scans, fail, in_cluster, number_rows, start, start_settled
 
 from antientropy import AsyncReplicator, RepairState
-from gossiper import AsyncGossiper
+from gossiper import AsyncGossiper, EventsMissed
 from gossiper.testing import MemoryCluster
 
 
@@ -355,3 +356,32 @@ def test_clock_that_is_a_day_ahead_causes_one_more_repair_at_most() -> None:
         a.merge = a.store_rows
         await asyncio.sleep(150)
         assert (a.rows, len(b.scanned_at)) == (b.rows, 2)
+
+
+def test_repair_that_is_rejected_backs_off(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await start(cluster, {}, {}, interval_seconds=HOUR)
+        monkeypatch.setattr("antientropy.repair.membership.REPLICAS_MAX", 1)
+        await asyncio.sleep(150)
+        assert caplog.text.count("did not complete") == 3
+
+
+def test_member_that_has_missed_events_during_its_repair_repairs_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    overflow = asyncio.Event()
+
+    async def miss_events(_: AsyncGossiper) -> AsyncIterator[EventsMissed]:
+        await overflow.wait()
+        yield EventsMissed(1)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (b,) = await start(cluster, {})
+        with monkeypatch.context() as patch:
+            patch.setattr(AsyncGossiper, "events", miss_events)
+            (a,) = await start(cluster, {}, interval_seconds=HOUR)
+        cluster.network.delay(a.member.endpoint, b.member.endpoint, 0.3)
+        asyncio.get_running_loop().call_later(0.1, overflow.set)
+        await a.repair()
+        a.rows = number_rows(1)
+        await cluster.wait_until(lambda: a.rows == b.rows, timeout_seconds=40)

@@ -248,6 +248,14 @@ def test_merged_rows_may_expire_while_one_comes_back(side: int) -> None:
         assert all(word in message for word in ("commit", "version", "expired")), message
 
 
+def test_later_write_to_one_row_does_not_conceal_a_missing_commit() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, number_rows(3), {})
+        b.merge = lambda _rows: b.store_rows([("key1", 2, "later")])
+        assert "commit" in (await a.repair(RepairState.PARTIAL)).message
+
+
 def test_merge_that_changes_the_versions_is_noticed() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:

@@ -45,8 +45,11 @@ def test_every_member_reports_the_last_complete_repair_and_a_later_failure() -> 
         await b.repair()
         summary = await summarize(a)
         assert (summary.repaired_at > started_at, summary.incomplete) == (True, False)
+        assert summary.due_at is None
+        await cluster.stop(b.member)
+        assert await summarize(a) == summary
         (new,) = await start(cluster, {})
-        assert (await summarize(new)).repaired_at is None
+        assert (await summarize(new)).due_at is not None
 
 
 @pytest.mark.parametrize("limit", ["hosts", "tokens", "pull", "force", "preview"])
