@@ -1,4 +1,8 @@
-"""Three kinds of application store, and a process that replicates one: python own_stores.py KIND LOCATION [crash]"""
+"""Three kinds of application store, and a process that replicates one: python own_stores.py KIND LOCATION [FLAG ...]
+
+The flag ``shared`` names the store after its location, ``automatic`` switches automatic repairs on, and ``crash`` kills
+the process in its first merge.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from typing import Any
 import redis
 
 from antientropy import Replicator
+from antientropy.core import repair_status
 from gossiper import Gossiper
 
 
@@ -74,20 +79,40 @@ class RedisStore:
 STORES: dict[str, Any] = {"dict": DictStore, "sqlite": SqliteStore, "redis": RedisStore}
 
 
-def main(kind: str, location: str, crash: str = "") -> None:
-    """Serve the store, and call the methods that stdin names, because a dict cannot be reached otherwise."""
-    store, g = STORES[kind](location), Gossiper("stores")
+def main(kind: str, location: str, *flags: str) -> None:
+    """Serve the store, and call the functions that stdin names, because a dict cannot be reached otherwise."""
+    store, g = STORES[kind](location), Gossiper("stores", shutdown_grace_seconds=30)
 
-    def merge_half_and_die(rows: list[Any]) -> None:
-        store.merge(rows[::2])
+    def commit_and_die(rows: list[Any]) -> None:
+        store.merge(rows)
         os.kill(os.getpid(), signal.SIGKILL)
 
-    Replicator(g, "kv", store.scan, merge_half_and_die if crash else store.merge, interval_seconds=None)
+    def write(rows: list[Any]) -> None:
+        store.merge(rows)
+        replicator.push(rows)
+
+    def is_settled() -> bool:
+        shared = replicator._keyspaces.get_service().statuses["kv"]
+        return bool(shared.status.completion.started_at) and not (shared.status.is_owed or shared.is_repairing)
+
+    # The interval stays long, because scheduled repairs would hide a missing trigger.
+    vars(repair_status)["DISTANCE_SECONDS_MIN"] = 1.0
+    replicator = Replicator(
+        g,
+        "kv",
+        store.scan,
+        (lambda rows: commit_and_die(rows[::2])) if "crash" in flags else store.merge,
+        store=location if "shared" in flags else None,
+        interval_seconds=3600 if "automatic" in flags else None,
+    )
+    functions = {
+        function.__name__: function for function in (store.scan, store.merge, write, commit_and_die, is_settled)
+    }
     g.start()  # The exit of the interpreter must stop it.
     print(g.endpoint, flush=True)  # noqa: T201 - the protocol
     for line in sys.stdin:
-        method, *arguments = json.loads(line)
-        print(json.dumps(getattr(store, method)(*arguments)), flush=True)  # noqa: T201 - the protocol
+        name, *arguments = json.loads(line)
+        print(json.dumps(functions[name](*arguments)), flush=True)  # noqa: T201 - the protocol
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import os
 import re
@@ -10,7 +11,8 @@ import sqlite3
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -19,6 +21,7 @@ from typing import Any
 
 import own_stores
 import pytest
+import redis
 from example_programs import EXAMPLES, Programs
 from pages import assert_output_matches, find_code_blocks, find_sessions
 from skips import find_program
@@ -28,6 +31,13 @@ from gossiper import AsyncGossiper
 
 pytestmark = pytest.mark.slow
 WAIT_SECONDS = 60
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + WAIT_SECONDS
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
 
 
 class Process:
@@ -54,6 +64,10 @@ class Process:
     def merge(self, rows: list[Any]) -> None:
         self.send(json.dumps(["merge", rows]))
 
+    def write(self, rows: list[Any]) -> None:
+        """Commit and push ``rows``."""
+        assert self.send(json.dumps(["write", rows])) == "null"
+
 
 class Host:
     def __init__(self, directory: Path, stack: ExitStack) -> None:
@@ -66,6 +80,18 @@ class Host:
 
     def start(self, *arguments: object) -> Process:
         return Process(self._stack, [sys.executable, *map(str, arguments)], self._environment)
+
+    def start_workers(self, kind: str, locations: Sequence[str], *flags: str) -> tuple[list[Process], list[str]]:
+        """Start a process for each of ``locations``. Return them and their endpoints when they form a cluster."""
+        nodes = [self.start(own_stores.__file__, kind, location, *flags) for location in locations]
+        endpoints = [node.send() for node in nodes]
+        self.select(endpoints[0])
+        self.nodetool(f"status --wait-alive {len(nodes)}")
+        return nodes, endpoints
+
+    def select(self, endpoint: str) -> None:
+        """Send the following commands of nodetool to ``endpoint``."""
+        self.target = ["-p", endpoint.rpartition(":")[2]]
 
     def start_redis(self) -> str:
         port = str(self._programs.port())
@@ -135,6 +161,125 @@ def test_no_write_is_lost_under_writers_and_a_kill(host: Host, tmp_path: Path, k
         node.stop()
 
 
+class Writers:
+    """Writes rows with unique versions, and checks stores against them."""
+
+    def __init__(self) -> None:
+        self.attempted: set[Any] = set()
+        self.durable: list[Any] = []
+        """The rows that were committed to a store that survives."""
+        self.is_done = threading.Event()
+        self._versions = itertools.count(1)
+
+    def create_row(self, key: str | None = None) -> Any:
+        """Return a row. By default its key is new, so that no later write can hide its loss."""
+        version = next(self._versions)
+        row = key or f"new{version}", version, str(version) if version % 5 else None
+        self.attempted.add(row)
+        return row
+
+    def write(self, node: Process, count: int, *, is_durable: bool = True) -> None:
+        """Write ``count`` times, or until ``is_done`` is set."""
+        for number in range(count):
+            if self.is_done.wait(0.02):
+                return
+            rows = [self.create_row(), self.create_row(f"contended{number % 5}")]
+            node.write(rows)
+            if is_durable:
+                self.durable += rows
+
+    def wait_for_convergence(self, stores: Sequence[Any]) -> None:
+        newest = {row[0]: row for row in sorted(self.durable)}
+
+        def has_converged() -> bool:
+            first, *others = ({row[0]: tuple(row) for row in store.scan()} for store in stores)
+            assert self.attempted.issuperset(first.values())
+            has_all_rows = all(key in first and first[key] >= row for key, row in newest.items())
+            return has_all_rows and all(other == first for other in others)
+
+        wait_until(has_converged)
+
+
+@pytest.mark.parametrize("kind", own_stores.STORES)
+def test_pushes_and_automatic_repairs_deliver_every_write(host: Host, tmp_path: Path, kind: str) -> None:
+    prefix, is_shared = host.start_redis() if kind == "redis" else tmp_path, kind != "dict"
+    locations = [f"{prefix}/{number}" for number in range(3)]
+    databases = list(map(own_stores.STORES[kind], locations))
+    flags = ["automatic", "shared"] if is_shared else ["automatic"]
+    nodes, _ = host.start_workers(kind, locations * (2 if is_shared else 1), *flags)
+    writers = Writers()
+
+    def wait_until_no_repair_is_due() -> None:
+        """Keep a repair with an earlier cause from hiding a missing trigger or push."""
+        wait_until(lambda: all(node.send('["is_settled"]') == "true" for node in nodes))
+
+    wait_until_no_repair_is_due()
+    with ThreadPoolExecutor(len(nodes)) as pool:
+        futures = [pool.submit(writers.write, node, 3000) for node in nodes[1:]]
+        try:
+            writers.write(nodes[0], 30, is_durable=is_shared)
+            unpushed_row = writers.create_row()
+            nodes[0].send(json.dumps(["commit_and_die", [unpushed_row]]))
+            assert nodes[0].popen.wait(WAIT_SECONDS) == -9
+            if is_shared:
+                writers.durable.append(unpushed_row)
+            nodes[0] = host.start(own_stores.__file__, kind, locations[0], *flags)
+            nodes[0].send()
+            writers.write(nodes[0], 30)
+        finally:
+            writers.is_done.set()
+        for future in futures:
+            future.result()
+    writers.wait_for_convergence(databases if is_shared else nodes)
+
+    wait_until_no_repair_is_due()
+    last_rows = [writers.create_row() for _ in range(1000)]
+    writers.durable += last_rows
+    leaving = nodes.pop()
+    leaving.popen.stdin.write(json.dumps(["write", last_rows]) + "\n")
+    leaving.stop()
+    writers.wait_for_convergence(databases if is_shared else nodes)
+    for node in nodes:
+        node.stop()
+
+
+async def test_repair_completes_while_redis_keys_expire(host: Host) -> None:
+    url = host.start_redis()
+    brief_keys = [f"brief{number}" for number in range(200)]
+
+    def expire_brief_keys(client: Any) -> None:
+        for key in brief_keys:
+            client.pexpire(key, 1)
+        wait_until(lambda: not client.exists(*brief_keys))
+
+    def replicate(member: AsyncGossiper, client: Any) -> AsyncReplicator:
+        def scan() -> list[Any]:
+            rows = [(key, 1, client.get(key)) for key in set(client.scan_iter())]
+            expire_brief_keys(client)
+            return rows
+
+        def merge(rows: list[Any]) -> None:
+            for key, _, value in rows:
+                client.set(key, value, ex=3600, nx=True)
+            expire_brief_keys(client)
+
+        return AsyncReplicator(member, "kv", scan, merge, interval_seconds=None)
+
+    with redis.Redis.from_url(f"{url}/0") as full, redis.Redis.from_url(f"{url}/1") as empty:
+        for key in "lasting", *brief_keys:
+            full.set(key, "value", ex=3600)
+        a = AsyncGossiper("toy", listen="127.0.0.1:0")
+        replicator = replicate(a, full)
+        async with a:
+            b = AsyncGossiper("toy", listen="127.0.0.1:0", seeds=[a.endpoint])
+            replicate(b, empty)
+            async with b:
+                await asyncio.to_thread(wait_until, lambda: a.is_alive(b.endpoint))
+                result = await replicator.repair()
+        assert (result.state, result.statistics.rows_moved) == (RepairState.COMPLETED, 201), result.message
+        assert full.keys() == empty.keys() == [b"lasting"]
+
+
 @pytest.mark.parametrize("ending", ["return", "stop", "timeout"])
 @pytest.mark.parametrize("slow_function", ["scan", "merge"])
 async def test_slow_function_blocks_neither_gossip_nor_a_stop(
@@ -170,56 +315,104 @@ async def test_slow_function_blocks_neither_gossip_nor_a_stop(
             may_return.set()
 
 
-def test_toy_store_works_as_the_guide_shows(host: Host) -> None:
+def test_toy_store_works_as_the_guide_shows(host: Host, eventually: Callable[..., None]) -> None:
     example = EXAMPLES / "toy_store.py"
-    code, _ = find_code_blocks("own-store.md")
+    code = find_code_blocks("own-store.md")[0]
     assert example.read_text().endswith(code)
-    assert len(list(filter(None, code.splitlines()))) <= 25
+    assert len(list(filter(None, code.splitlines()))) <= 26
     host.use_default_ports()
     host.target = ["--cluster", "toy"]
-    nodes = [host.start(example) for _ in range(3)]
-    assert [node.send("get city") for node in nodes] == ["None"] * 3
-    nodes.pop().stop()
+    nodes = [host.start(example) for _ in range(2)]
+    assert [node.send("get city") for node in nodes] == ["None"] * 2
     assert nodes[0].send("put city Rome\nput city Paris\nget city") == "Paris"
     nodes.append(host.start(example))
-    nodes[2].send("get city")
+    eventually(lambda: [node.send("get city") for node in nodes] == ["Paris"] * 3, "all replicas have the write")
     host.nodetool("status --wait-alive 3")
-    ((_, documented),) = find_sessions("own-store.md")
+    documented = dict(find_sessions("own-store.md"))["nodetool --cluster toy repair"]
     assert_output_matches(documented, host.nodetool("repair"))
-    assert [node.send("get city") for node in nodes] == ["Paris"] * 3
-    nodes[1].send("delete city\nget city")
-    host.nodetool("repair")
-    assert [node.send("get city") for node in nodes] == ["None"] * 3
+    writer = nodes.pop()
+    writer.popen.stdin.write("delete city\n")
+    writer.stop()
+    assert [node.send("get city") for node in nodes] == ["None"] * 2
 
 
 def test_nodetool_operates_existing_sqlite_tables(host: Host, tmp_path: Path) -> None:
-    example, paths = EXAMPLES / "sqlite_table.py", [str(tmp_path / name) for name in "ab"]
-    assert find_code_blocks("own-store.md")[1] in example.read_text()
+    paths = [str(tmp_path / name) for name in "ab"]
     a, b = map(own_stores.SqliteStore, paths)
     a.merge([("city", 2, "Paris"), (7, 1, b"\xff")])
     b.merge([("city", 1, "Rome")])
-    nodes = [host.start(example, path) for path in paths]
-    endpoints = [node.send().split()[-1] for node in nodes]
-    host.target = ["-p", endpoints[0].rpartition(":")[2]]
-    assert "100.0%" in host.nodetool("status --wait-alive 2")
-    assert "city" in re.findall(r"\w+", host.nodetool("repair --preview"))
+    nodes, endpoints = host.start_workers("sqlite", paths * 2, "shared")
+    status = host.nodetool("status")
+    assert status.count("100.0%") == 4
+    for path, workers in zip(paths, (endpoints[::2], endpoints[1::2]), strict=True):
+        (served_by,) = re.findall(rf"(?m)^kv +{re.escape(path)} +(.*)", status)
+        assert set(re.findall(r"[:-](\d+)", served_by)) == {worker.rpartition(":")[2] for worker in workers}
+    members = json.loads(host.nodetool("status --output json"))["nodes"]
+    assert {member["endpoint"]: member["stores"] for member in members} == {
+        endpoint: {"kv": path} for endpoint, path in zip(endpoints, paths * 2, strict=True)
+    }
+    assert re.search(r"(?m)^Seeds *: 127\.0\.0\.1:\d+-\d+$", host.nodetool("info"))
+    assert_keys_are_shown_as_written(host.nodetool("repair --preview"))
     assert b.scan() == [("city", 1, "Rome")]
     with closing(sqlite3.connect(paths[1])) as db:
         db.execute("CREATE TRIGGER discard BEFORE INSERT ON kv BEGIN SELECT RAISE(IGNORE); END")
         assert "merge()" in host.nodetool("repair", succeeds=False)
         assert json.loads(host.nodetool("info --output json"))["repaired_at"] is None
         db.execute("DROP TRIGGER discard")
-    host.nodetool("repair --full")
+    assert re.search(r"Stores compared *: 2\n", host.nodetool("repair --full"))
     assert a.scan() == b.scan()
     # Nothing is known about the rows between repairs, so no command may show them as none or as equal.
     info = json.loads(host.nodetool("info --output json"))
     assert (info["row_count"], bool(info["repaired_at"])) == (None, True)
     assert "--validate" in host.nodetool("replicas", succeeds=False)
-    a.merge([("city", 3, "Oslo")])
-    b.merge([("city", 3, "Bern")])
-    for local, peer in endpoints, endpoints[::-1]:
-        host.target = ["-p", local.rpartition(":")[2]]
-        assert "conflict" in host.nodetool(f"repair --pull -hosts {peer}", succeeds=False)
+    a.merge([("city", 3, "Oslo"), (7, 3, "Oslo")])
+    b.merge([("city", 3, "Bern"), (7, 3, "Bern")])
+    for local, peer in (0, 1), (0, 3), (1, 0), (1, 2):
+        host.select(endpoints[local])
+        assert "conflict" in host.nodetool(f"repair --pull -hosts {endpoints[peer]}", succeeds=False)
+    assert_keys_are_shown_as_written(host.nodetool("repair", succeeds=False))
     for node in nodes:
-        node.popen.terminate()
+        node.stop()
+
+
+def assert_keys_are_shown_as_written(output: str) -> None:
+    assert "city" in re.findall(r"\w+", output)
+    assert re.search(r"(?m)^ +7\b|(row|key) 7\b", output), output
+    assert not re.search(r"\bb['\"]", output), output
+
+
+def test_every_worker_summarizes_an_incomplete_repair(host: Host, tmp_path: Path) -> None:
+    paths = [str(tmp_path / name) for name in "ab"]
+    a, b = map(own_stores.SqliteStore, paths)
+    nodes, endpoints = host.start_workers("sqlite", [*paths, paths[0]], "shared")
+
+    def summarize() -> tuple[Any, bool]:
+        (summary,) = json.loads(host.nodetool("repair_admin summarize --output json"))["ranges"]
+        return summary["repaired_time"], summary["incomplete"]
+
+    def wait_for_summaries(repaired_at: Any, state: str) -> None:
+        for endpoint in endpoints:
+            host.select(endpoint)
+            wait_until(lambda: summarize() == (repaired_at, state == "incomplete"))
+        assert re.search(rf"(?m)^kv .* {state}$", host.nodetool("repair_admin summarize"))
+
+    host.nodetool("repair")
+    first_time, is_incomplete = summarize()
+    assert (bool(first_time), is_incomplete) == (True, False)
+    a.merge([("city", 1, "Oslo")])
+    b.merge([("city", 1, "Bern")])
+    assert "conflict" in host.nodetool("repair", succeeds=False)
+    wait_for_summaries(first_time, "incomplete")
+
+    nodes[0].stop()
+    nodes[0] = host.start(own_stores.__file__, "sqlite", paths[0], "shared")
+    endpoints[0] = nodes[0].send()
+    wait_for_summaries(first_time, "incomplete")
+
+    a.merge([("city", 2, "Oslo")])
+    host.nodetool("repair")
+    second_time, _ = summarize()
+    assert second_time > first_time
+    wait_for_summaries(second_time, "ok")
+    for node in nodes:
         node.stop()
