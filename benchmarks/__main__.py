@@ -40,6 +40,8 @@ TIMED: Final = (
     "shared_map",
     "calls",
     "own_store",
+    "pushes",
+    "store_scans",
 )
 NAMES: Final = SIMULATED + TIMED
 #: The machine counts as idle if its cores are busy for at most this share of a sample.

@@ -56,8 +56,27 @@ def test_calls_are_compared_with_bare_grpc() -> None:
 
 
 def test_memory_of_a_replicator_does_not_grow_with_the_values() -> None:
-    *_, small, large = run_benchmark("own_store", "--rows=100000", "--runs=1")["figures"].values()
+    *_, small, large = run_benchmark("own_store", "--rows=100000", "--runs=1", "--fill-rows=10")["figures"].values()
     assert large - small < 20, "the large values have 50 MB in all"
+
+
+def test_filling_an_empty_replica_is_timed_alone() -> None:
+    (cpu_seconds,) = run_benchmark("own_store", "--fill-rows=1000", "--only-fill")["figures"].values()
+    assert cpu_seconds > 0
+
+
+def test_pushed_rows_are_timed_and_all_arrive() -> None:
+    result = run_benchmark("pushes", "--writes=3", "--rates=1000", "--seconds=0.2")
+    assert min(result["delay_ms"], result["cost_ratio"]) > 0
+    assert [case["missing_rows"] for case in result["cases"]] == [0]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+def test_scans_of_gunicorn_workers_are_counted() -> None:
+    result = run_benchmark("store_scans", "--workers=2", "--replicas=2", "--writes=10", "--time-scale=0.1")
+    # On a busy machine, a wrong conviction may add a repair.
+    assert min(result["equal_repair_scans"], result["cold_start_scans"]) >= 2
+    assert (result["recycling_missing_rows"], result["cold_start_missing_rows"]) == (0, 0)
 
 
 def test_exchange_counts_every_round_trip_in_both_modes() -> None:
