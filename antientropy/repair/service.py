@@ -52,6 +52,7 @@ from antientropy.replica.indexed import Replica, in_thread
 from antientropy.stores.base import RowStore
 from peerkit.rpc.admission import require_tls
 from peerkit.rpc.channels import is_cancelling
+from peerkit.tasks import WorkerPool
 from peerkit.tls.credentials import Tls
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE
@@ -145,7 +146,7 @@ class RepairService:
         self.clock: Final = clock
         # More threads would be no faster, and would compete with the application for the GIL while one of them holds a
         # store's write lock. Long-running work has its own thread, so that it does not delay responses to peers.
-        self._executor = ThreadPoolExecutor(1, "antientropy")
+        self._executor = WorkerPool(1, "antientropy")
         self._maintenance_executor = ThreadPoolExecutor(1, "antientropy maintenance")
         self._history = RepairHistory(self.config.data_dir)
         self.metrics: Final = RepairMetrics()

@@ -14,6 +14,7 @@ from antientropy.replica.indexed import Replica, ThreadRunner, in_thread
 from antientropy.stores.application import ApplicationStore, decode_field
 from antientropy.stores.scanned import NOT_SCANNED_MESSAGE, ScannedStore
 from antientropy.stores.spool import Spool
+from peerkit.tasks import WorkerPool
 
 
 class ScannedReplica(Replica):
@@ -24,6 +25,7 @@ class ScannedReplica(Replica):
     def __init__(self, application: ApplicationStore) -> None:
         store = ScannedStore(application)
         super().__init__(store)
+        self._worker = WorkerPool(1, "antientropy index")  # A worker process can exit during a scan.
         self._scanned_store = store
         store.subscribe(self._record_changes)
 

@@ -125,6 +125,11 @@ class ReplicatorService(RepairService):
                 if not replaceable:
                     return
                 vanished += replaceable
+                if options.peers:  # They name members, but mean their stores.
+                    named = [name for name, view in peers.items() if get_aliases(view.endpoint) & set(options.peers)]
+                    successors = self._choose_peers(keyspace, RepairOptions(), vanished)
+                    endpoints = tuple(view.endpoint for name, view in successors.items() if name in named)
+                    options = replace(options, peers=endpoints)
 
     def _choose_peers(
         self, keyspace: str, options: RepairOptions, vanished: Collection[EndpointView]
