@@ -6,8 +6,8 @@ workers that come and go. These rules hold:
 1. A repair is due an interval after the last attempt, or sooner if one was requested or the attempt needs a retry.
 2. Only an attempt that starts after a request settles it. An earlier scan may have missed the write.
 3. An attempt counts as failed until its coordinator reports otherwise, because the coordinator may crash.
-4. The delay doubles with each failure, so a database that is down does not have the others scanned all the time. Only
-   an urgent request skips this backoff.
+4. The delay doubles with each failure, so a database that is down does not have the others scanned all the time. An
+   urgent request restarts this backoff, so that an old conflict does not delay the repair of a new fault.
 
 Times are milliseconds since the Unix epoch. An attempt always gets a later time than the last, whatever the clocks say.
 """
@@ -61,6 +61,11 @@ class RepairStatus(NamedTuple):
         return self.request.not_before > self.attempt.started_at
 
     @property
+    def is_urgent(self) -> bool:
+        """Whether an urgent request is waiting for an attempt."""
+        return self.is_requested and self.request.is_urgent
+
+    @property
     def is_owed(self) -> bool:
         """Whether a repair is needed before the interval has passed."""
         return self.is_requested or self.attempt.failure_count > 0
@@ -81,7 +86,8 @@ class RepairStatus(NamedTuple):
     def create_attempt(self, now: int) -> Attempt:
         """Return the attempt that would start at ``now``."""
         started_at = max(now, self.attempt.started_at + 1, self.failed_at + 1)
-        return Attempt(started_at, has_ended=False, failure_count=self.attempt.failure_count + 1)
+        earlier_count = 0 if self.is_urgent else self.attempt.failure_count
+        return Attempt(started_at, has_ended=False, failure_count=earlier_count + 1)
 
     def add_failure(self, attempt: Attempt, *, needs_retry: bool) -> RepairStatus:
         """Return the status after ``attempt`` has ended without completing."""
@@ -97,7 +103,7 @@ class RepairStatus(NamedTuple):
         """Return the time from the end of the last attempt to the next one."""
         if not self.is_owed:
             return interval_seconds
-        if self.is_requested and self.request.is_urgent:
+        if self.is_urgent:
             return min(interval_seconds, DISTANCE_SECONDS_MIN)
         doublings = min(max(0, self.attempt.failure_count - 1), _DOUBLINGS_MAX)
         return min(interval_seconds, DISTANCE_SECONDS_MIN * (1 << doublings))

@@ -23,7 +23,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
 from antientropy.errors import ServiceStoppedError
 from antientropy.gossip import reserve_repair_service, wait_for_join
@@ -129,6 +129,7 @@ class _ReplicatorBase(Generic[G]):
         self._gossiper: G = gossiper
         self._keyspaces, self._keyspace, self._interval_seconds = keyspaces, keyspace, interval_seconds
         self._written = RowQueue()
+        finalize(self, _warn_of_unsent_rows, keyspace, self._written)  # At the latest, this runs at the exit.
         self._sender: PushSender | None = None
         self._started_pid: int | None = None
 
@@ -160,7 +161,8 @@ class _ReplicatorBase(Generic[G]):
     async def _run(self, member: AsyncGossiper) -> AsyncIterator[None]:
         service, keyspace = self._keyspaces.get_service(), self._keyspace
         application, clock = service.applications[keyspace], member._runner.clock  # noqa: SLF001 - virtual in tests
-        shared = service.statuses[keyspace] = SharedStatus(member, keyspace, lambda: clock().wall)
+        shared = SharedStatus(member, keyspace, self._interval_seconds, lambda: clock().wall)
+        service.statuses[keyspace] = shared
         triggers = RepairTriggers(member, keyspace, shared, partial(service.repair, keyspace))
         sender = self._sender = PushSender(member, keyspace, self._written, shared, service.metrics)
         self._started_pid = os.getpid()
@@ -181,7 +183,7 @@ class _ReplicatorBase(Generic[G]):
                 if self._interval_seconds is not None:
                     with withheld:
                         await triggers.catch_up(report_progress)
-                    await triggers.run(self._interval_seconds)
+                    await triggers.run()
 
         task = asyncio.create_task(_log_errors(replicate, member), name=f"replicator {keyspace}")
         try:
@@ -202,6 +204,11 @@ async def _log_errors(work: Callable[[], Awaitable[None]], member: AsyncGossiper
     except Exception:
         if member.info().gossip_active:  # Otherwise the member has stopped, and is about to stop its attachments.
             logger.exception("internal_error: automatic repairs have stopped")
+
+
+def _warn_of_unsent_rows(keyspace: str, written: RowQueue) -> None:
+    if written.take(1):
+        logger.warning("keyspace %s: pushed rows were not sent, because the member was not in a cluster", keyspace)
 
 
 def _check_functions(scan: object, merge: object, *, allow_async: bool) -> None:

@@ -83,6 +83,7 @@ class ReplicatorService(RepairService):
         """Report when the keyspace was last repaired with all stores, and how later repairs ended."""
         shared = self._get_status(keyspace)
         attempt, _, completion, failed_at = shared.status
+        due_seconds = shared.measure_seconds_until_due()
         has_lost_coordinator = not attempt.has_ended and not shared.is_repairing
         summary = RangeSummary(
             keyspace=keyspace,
@@ -90,7 +91,7 @@ class ReplicatorService(RepairService):
             repaired_at=completion.started_at / 1000 or None,
             purged_version=0,
             differences_last=completion.differences,
-            due_at=self.clock() if shared.status.is_requested else None,
+            due_at=None if due_seconds is None else self.clock() + due_seconds,
             incomplete=failed_at > completion.started_at or has_lost_coordinator,
         )
         return [summary]

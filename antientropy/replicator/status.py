@@ -31,21 +31,24 @@ class SharedStatus:
     Args:
         member: The member.
         keyspace: The name of the keyspace.
+        interval_seconds: The time between scheduled repairs, or None if this member starts none.
         wall_clock: A function that returns the current time in seconds since the epoch.
 
     Attributes:
         status: The current status. Change it with :meth:`update`.
-        attempted_at: The time of the event loop at which the last attempt ended, or else started. Delays count from it,
-            so that they do not depend on the clocks of other hosts.
     """
 
-    def __init__(self, member: AsyncGossiper, keyspace: str, wall_clock: Callable[[], float]) -> None:
-        self._wall_clock = wall_clock
+    def __init__(
+        self, member: AsyncGossiper, keyspace: str, interval_seconds: float | None, wall_clock: Callable[[], float]
+    ) -> None:
+        self._interval_seconds, self._wall_clock = interval_seconds, wall_clock
         self.member: Final = member
         self._stores = Stores(member, keyspace)
         self._key = build_gossip_key("REPAIRS_", keyspace)
         self._clock = asyncio.get_running_loop().time
-        self.status, self.attempted_at = RepairStatus(), self._clock()
+        self.status = RepairStatus()
+        self._attempted_at = self._clock()
+        """When the last attempt started or ended, on the event loop's clock. Other hosts' clocks may be wrong."""
         self._requested_at = 0
         """The time of this member's last request, until it learns of a new attempt."""
         self._repair_count = 0
@@ -59,6 +62,12 @@ class SharedStatus:
         """Return the current time in the unit of the status."""
         return int(self._wall_clock() * 1000)
 
+    def measure_seconds_until_due(self) -> float | None:
+        """Return the time until the next repair, which is negative if it is overdue, or None if none is needed."""
+        if self._interval_seconds is None:
+            return 0.0 if self.status.is_requested else None
+        return self._attempted_at + self.status.compute_delay_seconds(self._interval_seconds) - self._clock()
+
     def update(self, status: RepairStatus) -> None:
         """Merge ``status`` into the current one, apply rule 4, and have the result published."""
         merged = self.status.merge(status)
@@ -67,7 +76,7 @@ class SharedStatus:
                 merged = merged.add_request(is_urgent=False)
             self._requested_at = 0  # A clock that is ahead causes only one needless repair.
         if merged.attempt != self.status.attempt:
-            self.attempted_at = self._clock()
+            self._attempted_at = self._clock()
         if merged != self.status:
             self.status = merged
             self._has_changed.set()
@@ -115,7 +124,7 @@ class SharedStatus:
                     self._up_views[view.endpoint] = view
         # Without the age of the last attempt, workers that live for less than an interval would never repair.
         if started_at := self.status.attempt.started_at:
-            self.attempted_at -= max(0, self.get_time() - started_at) / 1000
+            self._attempted_at -= max(0, self.get_time() - started_at) / 1000
 
     async def follow_members(self) -> None:
         """Apply the changes of the other members until the task is cancelled."""

@@ -79,21 +79,20 @@ class RepairTriggers:
                 return True
         return False
 
-    async def run(self, interval_seconds: float) -> None:
+    async def run(self) -> None:
         """Start each repair that is due, unless another member is faster, until the task is cancelled."""
         while True:
             await asyncio.sleep(self._turn_seconds)
-            if not self._is_due(interval_seconds):
+            if not self._is_due():
                 continue
             # Even the first waits for a turn, in which a store that has just joined announces its own repair.
             await asyncio.sleep((2 * self._find_rank() + 1) * self._turn_seconds)
-            if self._is_due(interval_seconds) and (problem := await self._try_repair(RepairOptions(), lambda: None)):
+            if self._is_due() and (problem := await self._try_repair(RepairOptions(), lambda: None)):
                 logger.warning("the automatic repair of keyspace %s did not complete: %s", self._keyspace, problem)
 
-    def _is_due(self, interval_seconds: float) -> bool:
-        shared = self._shared
-        due_at = shared.attempted_at + shared.status.compute_delay_seconds(interval_seconds)
-        if asyncio.get_running_loop().time() < due_at or shared.is_repairing:
+    def _is_due(self) -> bool:
+        seconds = self._shared.measure_seconds_until_due()
+        if seconds is None or seconds > 0 or self._shared.is_repairing:
             return False
         return bool(self._stores.list_others(lambda view: view.alive)) and self._member.info().gossip_active
 

@@ -66,8 +66,8 @@ class _MergeCheck:
         if not self._unchanged_count and self._replaced_count < len(self._merged):
             return (
                 f"none of {len(self._merged):,} merged row(s), such as {decode_field(min(self._merged))!r}, came back "
-                "unchanged from scan(): merge() may lack a commit, a trigger or auto_now may have changed the version, "
-                "or the rows have expired"
+                "unchanged from scan(): merge() may lack a commit, a trigger, auto_now or a later write may have "
+                "changed the version, or the rows have expired"
             )
         return ""
 

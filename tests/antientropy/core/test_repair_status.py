@@ -55,12 +55,13 @@ def test_attempt_that_never_ends_is_retried() -> None:
 def test_delay_doubles_up_to_the_interval_unless_a_request_is_urgent() -> None:
     status, delays = RepairStatus(), []
     for _ in range(2000):
-        status = end(status.add_request(is_urgent=True), status.create_attempt(0), has_failed=True)
+        status = end(status, status.create_attempt(0), has_failed=True)
         delays.append(status.compute_delay_seconds(200))
     assert delays == [30, 60, 120, *[200] * 1997]
     assert status.add_request(is_urgent=False).compute_delay_seconds(200) == 200
     urgent = status.add_request(is_urgent=True).add_request(is_urgent=False)
     assert (urgent.compute_delay_seconds(200), urgent.compute_delay_seconds(10)) == (30, 10)
+    assert end(urgent, urgent.create_attempt(0), has_failed=True).compute_delay_seconds(200) == 30
 
 
 def test_end_of_an_attempt_is_recorded() -> None:

@@ -15,6 +15,8 @@ from antientropy import AsyncReplicator, RepairState
 from gossiper import AsyncGossiper, EventsMissed
 from gossiper.testing import MemoryCluster
 
+pytestmark = pytest.mark.slow
+
 
 def list_full_repairs(stores: list[Store]) -> list[float]:
     """Return the times at which more than two stores were scanned."""
@@ -61,7 +63,6 @@ def test_replica_is_repaired_soon_after_it_appears(absence: str, index: int) -> 
         await cluster.wait_until(lambda: absent.rows == number_rows(3), timeout_seconds=20)
 
 
-@pytest.mark.slow
 def test_rollout_keeps_the_minimum_distance() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -308,10 +309,11 @@ def test_missed_push_does_not_wait_for_the_backoff_of_a_conflict() -> None:
         a.rows["conflict"], b.rows["conflict"] = (1, "one"), (1, "other")
         for _ in range(6):
             await a.repair(RepairState.PARTIAL)
-        b.merge = fail
+        await asyncio.sleep(40)
+        b.merge = b.scan = fail
         a.put("key")
-        await asyncio.sleep(5)
-        b.merge = b.store_rows
+        await asyncio.sleep(10)  # The first repair after the miss fails too.
+        b.merge, b.scan = b.store_rows, b.list_rows
         await cluster.wait_until(lambda: "key" in b.rows, timeout_seconds=40)
 
 

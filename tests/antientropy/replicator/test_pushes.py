@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import tracemalloc
 from typing import Any
@@ -160,7 +161,7 @@ def test_rows_wait_for_the_start_and_the_join(join_seconds: int) -> None:
         await cluster.wait_until(lambda: a.rows == new.rows, timeout_seconds=10)
 
 
-def test_memory_is_bounded_while_nothing_can_be_sent() -> None:
+def test_rows_that_cannot_be_sent_are_bounded_and_reported(caplog: pytest.LogCaptureFixture) -> None:
     replicator = Replicator(Gossiper("toy"), "kv", list, len)
     tracemalloc.start()
     try:
@@ -169,6 +170,9 @@ def test_memory_is_bounded_while_nothing_can_be_sent() -> None:
         assert 16 * 2**20 < tracemalloc.get_traced_memory()[1] < 18 * 2**20
     finally:
         tracemalloc.stop()
+    del replicator
+    gc.collect()
+    assert "not sent" in caplog.text
 
 
 def test_push_from_a_forked_process_raises(monkeypatch: pytest.MonkeyPatch) -> None:

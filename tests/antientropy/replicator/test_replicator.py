@@ -264,6 +264,7 @@ def test_merge_that_changes_the_versions_is_noticed() -> None:
         assert "trigger" in (await a.repair(RepairState.PARTIAL)).message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("result", [(1, "new"), (1, "old"), (2, "damaged")])
 @pytest.mark.parametrize("index", [0, 4999])
 def test_one_row_that_comes_back_older_or_damaged_is_noticed(index: int, result: tuple[int, str]) -> None:

@@ -12,6 +12,8 @@ from replicated_dicts import HOUR, Store, count_scans, fail, in_cluster, list_wo
 from antientropy import RepairState
 from gossiper.testing import MemoryCluster
 
+pytestmark = pytest.mark.slow
+
 
 async def recycle(cluster: MemoryCluster, store: Store) -> None:
     oldest = list_workers(cluster, store)[0]
