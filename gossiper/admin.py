@@ -30,6 +30,7 @@ from gossiper.core.model.messages import Liveness
 from gossiper.errors import GossipError, LifecycleError, NotRunningError, PublishError
 from gossiper.explain.text import WIDTH_MAX, format_explanation
 from gossiper.member.gossiper import AsyncGossiper
+from gossiper.member.peer_views import collect_phi_report
 from gossiper.member.reports import compute_evidence_ages, job_to_dict
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from peerkit.logs import get_logger
@@ -42,6 +43,8 @@ logger = get_logger(__name__)
 GOSSIP_ENDED_MESSAGE: Final = "gossip has ended on this node; restart it"
 DRAINED_MESSAGE: Final = "this node was drained and is no longer serving; restart it"
 LEFT_CLUSTER_MESSAGE: Final = "this node has left the cluster; to bring it back, restart it"
+#: How long a report on the failure detector waits for the watchers.
+_ASK_SECONDS: Final = 2.0
 #: The maximum wait that a request may specify. The client or a proxy would time out before a longer wait ended.
 WAIT_SECONDS_MAX: Final = 3_600.0
 
@@ -170,8 +173,9 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     @_rpc
     async def GetFailureDetector(self, _: admin_pb2.GetFailureDetectorRequest) -> admin_pb2.GetFailureDetectorResponse:  # noqa: N802
-        """Return the phi value of every peer that has not left or been removed."""
-        return fill_message(admin_pb2.GetFailureDetectorResponse(), self._node.failure_detector(), _LIVENESS_TO_PROTO)
+        """Return the phi value of every peer that has not left or been removed, as its watcher sees it."""
+        report = await self._supervisor.loop.run(collect_phi_report, self._supervisor.current.runner, _ASK_SECONDS)
+        return fill_message(admin_pb2.GetFailureDetectorResponse(), report, _LIVENESS_TO_PROTO)
 
     @_rpc
     async def GetNodeInfo(self, _: admin_pb2.GetNodeInfoRequest) -> admin_pb2.GetNodeInfoResponse:  # noqa: N802

@@ -17,11 +17,14 @@ class PhiAccrualFailureDetector:
     Akka approximates that distribution, and Cassandra uses an exponential one, so their values of phi differ. Unlike in
     Akka, a peer that never sends a heartbeat becomes unavailable.
 
+    A gap of 2 to about 16 intervals is a pause. After two of them, the peer may pause for 1.25 times the second longest
+    within the last 1,000 intervals. A longer gap is an outage, which teaches nothing. The detector sees only your
+    calls, so a pause of your own process counts as one of the peer.
+
     Args:
-        interval_seconds: The expected time between heartbeats. A gap of more than twice this time is an outage, which
-            the detector does not learn from.
+        interval_seconds: The expected time between heartbeats.
         threshold: The phi at which the peer becomes unavailable.
-        acceptable_pause_seconds: How long the peer may pause without being suspected.
+        acceptable_pause_seconds: How long the peer may pause without being suspected, even for the first time.
         clock: A function that returns a time in seconds that never decreases.
 
     Raises:
@@ -52,12 +55,16 @@ class PhiAccrualFailureDetector:
         self._clock, self._lock = clock, threading.Lock()
         # The silence starts now. Otherwise, a peer that never sends a heartbeat would stay available.
         self._silent_since = clock()
+        self._has_heartbeat = False
 
     def record_heartbeat(self) -> None:
         """Record that a heartbeat has just arrived."""
         with self._lock:
-            self._silent_since = self._clock()
-            self._estimator.window.report(self._silent_since)
+            now, window = self._clock(), self._estimator.window
+            window.report(now)
+            if self._has_heartbeat:  # A late start is not a pause.
+                window.report_silence(now - self._silent_since, now)
+            self._silent_since, self._has_heartbeat = now, True
 
     @property
     def phi(self) -> float:

@@ -336,6 +336,7 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
         yield "Last heartbeat", f"{_format_age(received_age_seconds)} from {source}{delay_text}"
     if explanation.level is not None and explanation.gossip_ended_seconds is None:
         yield from _build_phi_rows(explanation, explanation.level, width)
+    yield from _build_slack_rows(explanation)
     if explanation.monitors and explanation.gossip_ended_seconds is None:
         agreement = (
             f"; {explanation.required_votes} must agree that it is DOWN" if len(explanation.monitors) > 1 else ""
@@ -345,6 +346,19 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
         yield "Suspected by", _format_endpoints(explanation.suspected_by, explanation.observer)
     if explanation.convicted_by:
         yield "Confirmed by", _format_endpoints(explanation.convicted_by, explanation.observer)
+
+
+def _build_slack_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
+    """Yield a row if the observer, or the peer that watches the endpoint, has given it slack."""
+    readings = [
+        ("this node", explanation.level),
+        *((opinion.peer, opinion.reading) for opinion in explanation.opinions),
+    ]
+    for watcher, reading in readings:
+        if reading is not None and reading.slack_seconds:
+            slack, timeout = format_duration(reading.slack_seconds), format_duration(reading.timeout_seconds)
+            yield "Slack", f"{slack}, because its pauses recur; {watcher} suspects it after {timeout} of silence"
+            return
 
 
 def _get_probes_since_reply(explanation: Explanation) -> list[HistoryEntry]:

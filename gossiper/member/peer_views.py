@@ -1,11 +1,12 @@
-"""Asks each live peer directly how it sees other members, for explanations and for the status page.
+"""Asks each live peer directly how it sees other members, for explanations, reports and the status page.
 
-Every result has an entry for each live peer. A peer that fails, or has not replied by the deadline, gets an empty one.
+Every result has an entry for each peer that was asked. One that fails or is too late gets an empty entry.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 
 from gossiper.core.detection.opinions import find_non_live_members
@@ -14,7 +15,8 @@ from gossiper.core.model.messages import EchoReply, EchoRequest, Liveness, Opini
 from gossiper.errors import TransportError
 from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
 from gossiper.explain.explanation import GOSSIP_ENDED_REASON, Explanation, ProbeResult
-from gossiper.limits import VIEW_REQUESTS_IN_FLIGHT_MAX
+from gossiper.limits import PHI_REQUESTS_MAX, VIEW_REQUESTS_IN_FLIGHT_MAX
+from gossiper.member.reports import FailureDetectorReport, build_failure_detector_report
 from gossiper.member.runner import ProtocolRunner
 
 
@@ -82,26 +84,53 @@ async def collect_views(runner: ProtocolRunner, timeout_seconds: float) -> dict[
     return {engine.state.endpoint: local_view, **views}
 
 
+async def collect_phi_report(runner: ProtocolRunner, timeout_seconds: float) -> FailureDetectorReport:
+    """Report on every peer as its watcher sees it. In a large cluster, those that are not alive come first."""
+    engine, questions = runner.engine, []
+    peers = [member for member in engine.state.table if member is not engine.state.table.local]
+    if engine.state.table.has_verdicts and runner.running and not engine.stopped:
+        for member in sorted(peers, key=lambda member: (member.liveness is Liveness.ALIVE, member.endpoint)):
+            if len(questions) >= PHI_REQUESTS_MAX:
+                break
+            if member.generation and not member.is_stopped:
+                monitors = engine.state.overlay.find_monitors(member)
+                # The watcher of a member that is down may have failed with it. Its other monitors have voted.
+                observers = monitors[:1] if member.is_alive else monitors
+                questions += [(peer, member.endpoint) for peer in observers if peer != engine.state.endpoint]
+    opinions: dict[str, list[Opinion]] = {}
+    for (_, endpoint), reply in (await _ask(runner, questions[:PHI_REQUESTS_MAX], timeout_seconds)).items():
+        if reply is not None and reply.opinion is not None:
+            opinions.setdefault(endpoint, []).append(reply.opinion)
+    return build_failure_detector_report(engine, runner.recorder, runner.clock(), opinions)
+
+
 async def _ask_live_peers(runner: ProtocolRunner, endpoint: str, timeout_seconds: float) -> dict[str, ViewReply | None]:
     """Send a ``ViewRequest`` for ``endpoint`` to every live peer except that one, and return the replies by peer."""
     if not runner.running or runner.engine.stopped:
         return {}  # Without gossip, this node does not know which peers are alive.
-    state = runner.engine.state
-    request = ViewRequest(state.sender, endpoint)
-    peers = sorted({peer.endpoint for peer in state.peers.live} - {endpoint})
-    replies: dict[str, ViewReply | None] = dict.fromkeys(peers)
-    remaining_peers = iter(peers)
+    peers = sorted({peer.endpoint for peer in runner.engine.state.peers.live} - {endpoint})
+    replies = await _ask(runner, [(peer, endpoint) for peer in peers], timeout_seconds)
+    return {peer: reply for (peer, _), reply in replies.items()}
+
+
+async def _ask(
+    runner: ProtocolRunner, questions: Sequence[tuple[str, str]], timeout_seconds: float
+) -> dict[tuple[str, str], ViewReply | None]:
+    """Send a ``ViewRequest`` for each pair of a peer and an endpoint, and return the replies by pair."""
+    replies: dict[tuple[str, str], ViewReply | None] = dict.fromkeys(questions)
+    remaining_questions = iter(questions)
 
     async def ask_remaining_peers() -> None:
-        for peer in remaining_peers:
+        for peer, endpoint in remaining_questions:
             with suppress(TransportError):
+                request = ViewRequest(runner.engine.state.sender, endpoint)
                 reply = await runner.outbound.call(peer, request, timeout_seconds)
                 # The address may lead to another node by now, whose view must not be shown as this peer's.
                 if isinstance(reply, ViewReply) and reply.sender.endpoint == peer:
-                    replies[peer] = reply
+                    replies[peer, endpoint] = reply
 
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_seconds), asyncio.TaskGroup() as tasks:
-            for _ in range(min(len(peers), VIEW_REQUESTS_IN_FLIGHT_MAX)):
+            for _ in range(min(len(questions), VIEW_REQUESTS_IN_FLIGHT_MAX)):
                 tasks.create_task(ask_remaining_peers(), name="ask peers for their views")
     return replies

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from gossiper.v1 import gossip_pb2 as _gossip_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -205,6 +206,8 @@ Global___GetFailureDetectorResponse: _TypeAlias = GetFailureDetectorResponse  # 
 
 @_typing.final
 class PhiView(_message.Message):
+    """The values of an endpoint that is down are those at its conviction."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ENDPOINT_FIELD_NUMBER: _builtins.int
@@ -215,6 +218,8 @@ class PhiView(_message.Message):
     LIVENESS_FIELD_NUMBER: _builtins.int
     TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
     DETECTOR_FIELD_NUMBER: _builtins.int
+    OBSERVER_FIELD_NUMBER: _builtins.int
+    SLACK_SECONDS_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
     phi: _builtins.float
     """The suspicion level. It is scaled by 1/ln(10), so that it can be compared directly with the threshold."""
@@ -224,11 +229,15 @@ class PhiView(_message.Message):
     """The time since the endpoint was last known to be alive. Negative if it never was, or if it is not measured."""
     liveness: Global___Liveness.ValueType
     timeout_seconds: _builtins.float
-    """The length of silence at which phi reaches the threshold. 0 until the first heartbeat arrives."""
+    """The silence at which the endpoint is suspected. 0 if it is not measured."""
     detector: _builtins.str
-    """"monitors" if this node watches or probes the endpoint, or "heartbeats" if it relies on gossip digests. With
-    "verdicts", this node leaves the endpoint to its monitors, and measures neither phi nor silence.
+    """"monitors" if the observer watches or probes the endpoint, or "heartbeats" if it relies on gossip digests. With
+    "verdicts", no node that was asked has measured phi or the silence.
     """
+    observer: _builtins.str
+    """The node that has measured the values, which is normally the endpoint's watcher. Empty with "verdicts"."""
+    slack_seconds: _builtins.float
+    """The part of the timeout that the endpoint's recurring pauses have added."""
     def __init__(
         self,
         *,
@@ -240,10 +249,12 @@ class PhiView(_message.Message):
         liveness: Global___Liveness.ValueType = ...,
         timeout_seconds: _builtins.float = ...,
         detector: _builtins.str = ...,
+        observer: _builtins.str = ...,
+        slack_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detector", b"detector", "endpoint", b"endpoint", "interval_mean_seconds", b"interval_mean_seconds", "liveness", b"liveness", "phi", b"phi", "sample_count", b"sample_count", "silence_seconds", b"silence_seconds", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detector", b"detector", "endpoint", b"endpoint", "interval_mean_seconds", b"interval_mean_seconds", "liveness", b"liveness", "observer", b"observer", "phi", b"phi", "sample_count", b"sample_count", "silence_seconds", b"silence_seconds", "slack_seconds", b"slack_seconds", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -942,6 +953,7 @@ class SuspicionLevel(_message.Message):
     BASE_TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
     SILENCE_CURVE_FIELD_NUMBER: _builtins.int
     ROUND_SECONDS_FIELD_NUMBER: _builtins.int
+    SLACK_SECONDS_FIELD_NUMBER: _builtins.int
     detector: _builtins.str
     phi: _builtins.float
     threshold: _builtins.float
@@ -949,6 +961,7 @@ class SuspicionLevel(_message.Message):
     timeout_seconds: _builtins.float
     base_timeout_seconds: _builtins.float
     round_seconds: _builtins.float
+    slack_seconds: _builtins.float
     @_builtins.property
     def silence_curve(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]: ...
     def __init__(
@@ -962,10 +975,11 @@ class SuspicionLevel(_message.Message):
         base_timeout_seconds: _builtins.float = ...,
         silence_curve: _abc.Iterable[_builtins.float] | None = ...,
         round_seconds: _builtins.float = ...,
+        slack_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_timeout_seconds", b"base_timeout_seconds", "detector", b"detector", "phi", b"phi", "round_seconds", b"round_seconds", "silence_curve", b"silence_curve", "silence_seconds", b"silence_seconds", "threshold", b"threshold", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_timeout_seconds", b"base_timeout_seconds", "detector", b"detector", "phi", b"phi", "round_seconds", b"round_seconds", "silence_curve", b"silence_curve", "silence_seconds", b"silence_seconds", "slack_seconds", b"slack_seconds", "threshold", b"threshold", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1075,6 +1089,7 @@ class PeerOpinion(_message.Message):
     DIRECT_SILENCE_SECONDS_FIELD_NUMBER: _builtins.int
     MONITORING_FIELD_NUMBER: _builtins.int
     SUSPECTING_FIELD_NUMBER: _builtins.int
+    READING_FIELD_NUMBER: _builtins.int
     peer: _builtins.str
     liveness: Global___Liveness.ValueType
     """LIVENESS_UNSPECIFIED if the peer did not answer in time."""
@@ -1085,6 +1100,10 @@ class PeerOpinion(_message.Message):
     direct_silence_seconds: _builtins.float
     monitoring: _builtins.bool
     suspecting: _builtins.bool
+    @_builtins.property
+    def reading(self) -> _gossip_pb2.PhiReading:
+        """Unset if the peer does not measure the endpoint's silence."""
+
     def __init__(
         self,
         *,
@@ -1096,10 +1115,11 @@ class PeerOpinion(_message.Message):
         direct_silence_seconds: _builtins.float | None = ...,
         monitoring: _builtins.bool = ...,
         suspecting: _builtins.bool = ...,
+        reading: _gossip_pb2.PhiReading | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_direct_silence_seconds", b"_direct_silence_seconds", "_silence_seconds", b"_silence_seconds", "direct_silence_seconds", b"direct_silence_seconds", "silence_seconds", b"silence_seconds"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_direct_silence_seconds", b"_direct_silence_seconds", "_silence_seconds", b"_silence_seconds", "direct_silence_seconds", b"direct_silence_seconds", "reading", b"reading", "silence_seconds", b"silence_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_direct_silence_seconds", b"_direct_silence_seconds", "_silence_seconds", b"_silence_seconds", "direct_silence_seconds", b"direct_silence_seconds", "generation", b"generation", "heartbeat", b"heartbeat", "liveness", b"liveness", "monitoring", b"monitoring", "peer", b"peer", "silence_seconds", b"silence_seconds", "suspecting", b"suspecting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_direct_silence_seconds", b"_direct_silence_seconds", "_silence_seconds", b"_silence_seconds", "direct_silence_seconds", b"direct_silence_seconds", "generation", b"generation", "heartbeat", b"heartbeat", "liveness", b"liveness", "monitoring", b"monitoring", "peer", b"peer", "reading", b"reading", "silence_seconds", b"silence_seconds", "suspecting", b"suspecting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__direct_silence_seconds: _TypeAlias = _typing.Literal["direct_silence_seconds"]  # noqa: Y015
     _WhichOneofArgType__direct_silence_seconds: _TypeAlias = _typing.Literal["_direct_silence_seconds", b"_direct_silence_seconds"]  # noqa: Y015

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
+from dataclasses import asdict, fields
 from typing import Final
 
 from gossiper import limits
-from gossiper.core.model.messages import Liveness, Opinion, Sender, ViewReply
+from gossiper.core.model.messages import Liveness, Opinion, PhiReading, Sender, ViewReply
 from gossiper.v1 import gossip_pb2
 from gossiper.wire.checks import check_endpoint, check_number, quote, reject
 
@@ -32,6 +34,7 @@ def _encode_opinion(opinion: Opinion) -> gossip_pb2.Opinion:
         direct_silence_ms=_to_milliseconds(opinion.direct_silence_seconds),
         monitoring=opinion.monitoring,
         suspecting=opinion.suspecting,
+        reading=None if opinion.reading is None else gossip_pb2.PhiReading(**asdict(opinion.reading)),
     )
 
 
@@ -58,7 +61,15 @@ def _decode_opinion(peer: str, wire: gossip_pb2.Opinion) -> Opinion:
         direct_silence_seconds=wire.direct_silence_ms / 1000 if wire.HasField("direct_silence_ms") else None,
         monitoring=wire.monitoring,
         suspecting=wire.suspecting,
+        reading=_decode_reading(wire.reading) if wire.HasField("reading") else None,
     )
+
+
+def _decode_reading(wire: gossip_pb2.PhiReading) -> PhiReading:
+    values = {field.name: getattr(wire, field.name) for field in fields(PhiReading)}
+    if not all(0 <= value < math.inf for value in values.values()):
+        reject("invalid_field", "a number in the reading of a detector is negative or not finite")
+    return PhiReading(**values)
 
 
 def _decode_liveness(name: str) -> Liveness:

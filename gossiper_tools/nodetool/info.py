@@ -27,8 +27,11 @@ if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import DescribeReplicaResponse, DescribeRingResponse, SummarizeRepairsResponse
     from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetFailureDetectorResponse, GetNodeInfoResponse, PhiView
 
-#: The ``PhiView.detector`` of an endpoint that the node leaves to its monitors.
+#: The ``PhiView.detector`` of an endpoint that nobody has measured, and the fields that it lacks.
 _UNMEASURED_DETECTOR: Final = "verdicts"
+_MEASURED_FIELDS: Final = ("phi", "interval_mean_seconds", "silence_seconds", "timeout_seconds", "slack_seconds")
+#: The time for which the node waits for the watchers of its peers.
+_WATCHERS_WAIT_SECONDS: Final = 2.0
 _BOOTSTRAP_STATES: Final = {
     "NORMAL": "COMPLETED",
     "LEAVING": "COMPLETED",
@@ -177,18 +180,31 @@ def info(options: Options) -> None:
 
 
 def format_failuredetector(response: GetFailureDetectorResponse) -> str:
-    """Format the phi of each endpoint as a table, followed by a note if this node does not measure all of them."""
-    endpoints = sorted(response.endpoints, key=lambda view: address_sort_key(view.endpoint))
-    lines = format_table(
-        [("Endpoint", "Phi"), *((escape_unprintable(view.endpoint), _format_phi(view)) for view in endpoints)]
-    )
-    if any(view.detector == _UNMEASURED_DETECTOR for view in endpoints):
-        lines += ["", "Note: this node measures phi only for the endpoints that it watches or probes."]
-    return "\n".join(lines)
+    """Format the detector of each endpoint as a table, followed by notes on the rows that need one."""
+    views = sorted(response.endpoints, key=lambda view: address_sort_key(view.endpoint))
+    rows = [("Endpoint", "Phi", "Silence", "Suspected after", "State", "Measured by"), *map(_format_phi_row, views)]
+    measured = [view for view in views if view.detector != _UNMEASURED_DETECTOR]
+    down = [view for view in measured if message_to_dict(view)["liveness"] == "down"]
+    notes = []
+    if down:
+        notes.append("an endpoint that is down has the values of its conviction.")
+    if any(view.phi < response.phi_threshold for view in down):
+        notes.append("a refused connection convicts an endpoint before phi reaches the threshold.")
+    if any(view.slack_seconds for view in measured):
+        notes.append("slack is the time that an endpoint's recurring pauses have added.")
+    if len(measured) < len(views):
+        notes.append("a dash means that no node that was asked has measured the endpoint; see 'nodetool why'.")
+    return "\n".join([*format_table(rows), *([""] if notes else []), *(f"Note: {note}" for note in notes)])
 
 
-def _format_phi(view: PhiView) -> str:
-    return f"- ({message_to_dict(view)['liveness']})" if view.detector == _UNMEASURED_DETECTOR else f"{view.phi:.8f}"
+def _format_phi_row(view: PhiView) -> tuple[str, ...]:
+    endpoint, state = escape_unprintable(view.endpoint), str(message_to_dict(view)["liveness"])
+    if view.detector == _UNMEASURED_DETECTOR:
+        return endpoint, "-", "-", "-", state, "-"
+    slack = f" ({view.slack_seconds:.1f} s slack)" if view.slack_seconds else ""
+    silence = f"{view.silence_seconds:.1f} s" if view.silence_seconds >= 0 else "-"
+    timeout = f"{view.timeout_seconds:.1f} s{slack}"
+    return endpoint, f"{view.phi:.2f}", silence, timeout, state, escape_unprintable(view.observer)
 
 
 @node_command(
@@ -197,12 +213,12 @@ def _format_phi(view: PhiView) -> str:
 def failuredetector(options: Options) -> None:
     """Show the suspicion level (phi) of every peer.
 
-    An endpoint is suspected when its phi exceeds the threshold (8 by default). A node normally watches only one
-    endpoint. For the others, it shows the verdict of their monitors instead of a phi. Use 'nodetool why' to investigate
-    a single endpoint.
+    The values come from the member that watches each peer. Phi stays near 0 while a silence is acceptable, and then
+    rises steeply to the threshold (8 by default). The node makes at most 128 calls, first about the peers that are not
+    up. Use 'nodetool why' to investigate a single endpoint.
     """
     with connect(options) as node:
-        response = node.query("GetFailureDetector")
+        response = node.execute("GetFailureDetector", _WATCHERS_WAIT_SECONDS)
         node_info = node.query("GetNodeInfo")
     if not node_info.gossip_active:
         click.echo("nodetool: gossip is off on this node, so these values are stale (see 'nodetool status')", err=True)
@@ -216,7 +232,7 @@ def failuredetector(options: Options) -> None:
     content["endpoints"].sort(key=lambda endpoint: address_sort_key(endpoint["endpoint"]))
     for endpoint in content["endpoints"]:
         if endpoint["detector"] == _UNMEASURED_DETECTOR:
-            endpoint.update(dict.fromkeys(("phi", "interval_mean_seconds", "silence_seconds", "timeout_seconds")))
+            endpoint.update(dict.fromkeys(_MEASURED_FIELDS))
     options.show(content, format_failuredetector(response))
 
 

@@ -210,6 +210,14 @@ async def pause(world: World, machine: Machine, _rng: Random, seconds: float) ->
         machine.resume()
 
 
+async def recurring_pauses(world: World, machine: Machine, rng: Random, _seconds: float) -> None:
+    """Suspend the process several times for about the same time, from which its watcher learns."""
+    seconds = rng.choice([3.0, 5.0, 8.0, 14.0])
+    for _ in range(rng.randint(3, 6)):
+        await pause(world, machine, rng, seconds * rng.uniform(0.9, 1.1))
+        await world.hold_fault(rng.uniform(1.0, 12.0))
+
+
 async def clock(world: World, machine: Machine, rng: Random, _seconds: float) -> None:
     """Make the machine's wall clock jump, and possibly also drift."""
     seconds_max = world.swarm.clock_error_seconds_max
@@ -363,6 +371,6 @@ FAULTS: Final[Mapping[str, Fault]] = {
     fault.__name__: fault
     for fault in (
         *(partition, one_way_link, links, slow, crash, stop, recycle, pause, clock, wrong_year, full_disk),
-        *(publish, purge, drain, join, leave, remove, replace),
+        *(recurring_pauses, publish, purge, drain, join, leave, remove, replace),
     )
 }

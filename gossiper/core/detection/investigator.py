@@ -142,10 +142,11 @@ class Investigator:
         if not investigation.has_reconnected:
             return False
         timeout_seconds = timeouts.get_vote_timeout(member, investigation)
+        silence_seconds = max(timeout_seconds, timeouts.get_learned_timeout(member))
         return (
             timeouts.has_lasted(investigation.probing_since, OWN_SILENCE_FRACTION * timeout_seconds)
             and timeouts.has_lasted(investigation.reconnected_at, SILENT_FRACTION * timeout_seconds)
-            and timeouts.has_lasted(max(investigation.silent_since, member.replied_at), timeout_seconds)
+            and timeouts.has_lasted(max(investigation.silent_since, member.replied_at), silence_seconds)
             and timeouts.has_caught_up()
         )
 
@@ -184,9 +185,10 @@ class Investigator:
         # The suspect itself is not live, and a small cluster has fewer monitors than a conviction normally needs.
         has_enough = len(voters) >= count_required_votes(len(self._state.peers.live) + 1)
         if investigation.is_coordinator and has_enough:
-            # Only the watcher knows whether the member is slow, so wait for it while it is probing.
+            # Only the watcher knows whether the member is slow or has slack, so wait for it while it is probing.
             watcher = self._state.overlay.find_monitors(member)[0]
-            if watcher in voters or not investigation.relays.get(watcher):
+            requesters = self._timeouts.list_current(investigation.requesters)
+            if watcher in voters or not (investigation.relays.get(watcher) or watcher in requesters):
                 return voters[:OBSERVERS_MAX]
         return (self._state.endpoint,) if member.is_convicted or investigation.lacks_voters else ()
 

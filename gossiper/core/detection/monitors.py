@@ -12,6 +12,8 @@ stream or a failed call to a neighbor opens an *investigation*. With an interval
 
     then          With three votes, the watcher convicts the member, and the conviction spreads as a rumour.
 
+If the member's pauses recur, its watcher votes later, and no other node convicts the member before that.
+
 This module turns events into evidence, and ``investigator`` acts on it. A conviction by enough of a member's monitors
 takes effect immediately. One from anywhere else, such as the other side of a partition, takes effect only after this
 node's own probes have failed. Those also suffice for a member that peers do not accept, and thus cannot vote on.
@@ -33,7 +35,7 @@ from gossiper.core.detection.base import Ballot, FailureDetection, Silence
 from gossiper.core.detection.investigator import Investigator, count_required_votes
 from gossiper.core.detection.probes import PROBES_IN_FLIGHT_MAX, Probes
 from gossiper.core.detection.timeouts import Timeouts
-from gossiper.core.detection.watches import Watch
+from gossiper.core.detection.watches import FORMER_WATCHES_MAX, Watch
 from gossiper.core.model.effects import (
     Effect,
     EngineEvent,
@@ -42,9 +44,10 @@ from gossiper.core.model.effects import (
     RequestReceived,
     Send,
     SendFailed,
+    Warn,
     WatchEnded,
 )
-from gossiper.core.model.member import LivenessState, Member
+from gossiper.core.model.member import NEVER, LivenessState, Member
 from gossiper.core.model.messages import (
     AddressedRequest,
     Conviction,
@@ -66,6 +69,8 @@ from gossiper.limits import OBSERVERS_MAX
 UNKNOWN_INTERVALS: Final = 36
 #: The number of intervals for which a heartbeat makes the monitors of a member that is not alive probe it.
 RETURNING_INTERVALS: Final = 2
+#: The multiple of the time of a late heartbeat by which a peer has acknowledged a request to probe the member.
+CUT_OFF_FACTOR: Final = 1.5
 #: The range of the delay before a conviction from elsewhere is verified, as fractions of the time of a late heartbeat.
 VERIFICATION_DELAY_RANGE: Final = (0.2, 0.5)
 
@@ -95,6 +100,8 @@ class Monitors(FailureDetection):
         self._investigator = Investigator(state, probes, timeouts)
         self._investigations = state.peers.investigations
         self._interval_seconds = state.table.local.interval_seconds
+        self._former_watches: dict[Member, Watch] = {}
+        """The watches that this node has closed, oldest first."""
         self._convicted_elsewhere: dict[Member, None] = {}
         """The members that are alive for this node, although the latest verdict is a conviction."""
 
@@ -167,11 +174,36 @@ class Monitors(FailureDetection):
         effects: list[Effect] = []
         # What was observed before a conviction must not count against a member that has been readmitted since.
         if watch is not None and (watch.member is not successor or watch.heard_at < watch.member.down_at):
-            effects, watch = watch.close(), None
+            effects, watch = self._retire_watch(watch), None
         if watch is None and successor is not None:
-            watch = Watch(successor, self._timeouts.create_detector(), now)
+            former = self._former_watches.pop(successor, None)
+            if former is not None:  # Another monitor may have readmitted it before it has replied to this node.
+                effects += self._end_silence(former)
+            watch = Watch(successor, self._timeouts.create_detector() if former is None else former.detector, now)
         self._timeouts.watch = watch
         return effects if watch is None else effects + watch.open(self._state.sender, now)
+
+    def _retire_watch(self, watch: Watch) -> list[Effect]:
+        """Close a watch, and keep what it has learned."""
+        if watch.heard_at > watch.member.down_at:
+            watch.pause_since = NEVER  # The member is not silent. Its heartbeats only go to another node now.
+        self._former_watches[watch.member] = watch
+        if len(self._former_watches) > FORMER_WATCHES_MAX:
+            del self._former_watches[next(iter(self._former_watches))]
+        return watch.close()
+
+    def _end_silence(self, watch: Watch) -> list[Effect]:
+        """Let the detector learn from a silence that has ended, and log if that gives the member slack."""
+        detector, had_slack = watch.detector, watch.detector.slack_seconds > 0
+        detector.window.report_silence(self._timeouts.measure(watch.pause_since), self._state.now.monotonic)
+        watch.pause_since = NEVER
+        if had_slack or not detector.slack_seconds:
+            return []
+        text = (
+            f"{watch.member.endpoint} has repeatedly been silent for {detector.window.recurring_pause_seconds:.1f} s, "
+            f"so this node now suspects it only after {detector.timeout_seconds:.1f} s"
+        )
+        return [Warn(None, text)]
 
     def _check_watch(self) -> None:
         timeouts, watch = self._timeouts, self._timeouts.watch
@@ -182,6 +214,9 @@ class Monitors(FailureDetection):
         is_nearly_late = timeouts.measure(watch.heard_at) + self._interval_seconds > late_seconds
         if is_nearly_late and timeouts.has_lasted(watch.heard_at, late_seconds):
             self._investigator.coordinate(watch.member, watch.heard_at)
+            relays = self._investigations[watch.member].relays
+            if relays and not any(relays.values()) and timeouts.measure(watch.heard_at) > CUT_OFF_FACTOR * late_seconds:
+                watch.pause_since = NEVER  # No peer replies, so this node may be the one that is cut off.
 
     def _handle_heartbeat(self, peer: str, heartbeat: Heartbeat) -> list[Effect]:
         watch = self._timeouts.find_watch(self._state.table.get(peer, heartbeat.sender.generation))
@@ -238,13 +273,18 @@ class Monitors(FailureDetection):
 
     def _report_reached(self, member: Member) -> list[Effect]:
         """Return the messages for the nodes that asked about a member. Call this before its investigation ends."""
+        effects: list[Effect] = []
         if (watch := self._timeouts.find_watch(member)) is not None:
-            watch.heard_at = self._state.now.monotonic
+            effects += self._end_silence(watch)
+            watch.heard_at = watch.pause_since = self._state.now.monotonic
+        elif member in self._former_watches:
+            effects += self._end_silence(self._former_watches[member])
         self._wake_investigator()  # A probe may be waiting for its turn.
-        if member not in self._investigations:
-            return []
-        ack = IndirectEchoAck(self._state.sender, member.endpoint, member.generation, member.heartbeat)
-        return [Send(peer, ack) for peer in self._timeouts.list_current(self._investigations[member].requesters)]
+        if member in self._investigations:
+            ack = IndirectEchoAck(self._state.sender, member.endpoint, member.generation, member.heartbeat)
+            requesters = self._timeouts.list_current(self._investigations[member].requesters)
+            effects += [Send(peer, ack) for peer in requesters]
+        return effects
 
     def _handle_failure(self, peer: str, request: Request, reason: str) -> None:
         state, member = self._state, self._state.table.get(peer)

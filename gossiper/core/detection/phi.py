@@ -7,6 +7,10 @@ endpoint reaches phi 8 once in 10^8 intervals. There are two models:
   random times.
 * ``NormalModel`` also uses the variance of the intervals. It suits pushed heartbeats, which are due once per interval.
 
+Pauses, such as those for garbage collection, are far too long and too rare for a normal distribution. The window keeps
+them apart from the regular intervals, and the normal model expects one as long as the *second* longest. A pause that
+recurs thus earns a member *slack*, while a single outage changes nothing.
+
 This module only measures. The modules in ``state.liveness`` decide which endpoints are down.
 
 Sources: Hayashibara et al., "The phi accrual failure detector" (2004), Cassandra's ``FailureDetector``
@@ -23,6 +27,12 @@ from typing import Final, Protocol
 
 #: The number of intervals that a window keeps, as in Cassandra.
 WINDOW_SIZE: Final = 1000
+#: The longest pause, in intervals. It bounds what slack adds to the detection of a failure. Longer ones are outages.
+PAUSE_INTERVALS_MAX: Final = 16
+#: The time by which a silence can exceed its pause, in intervals: one before the pause, and one to reconnect after it.
+_RECOVERY_INTERVALS: Final = 2
+#: The factor by which the next pause may exceed the recurring one.
+PAUSE_MARGIN: Final = 1.25
 _LN_10: Final = math.log(10.0)
 #: The factor 1 / ln(10), about 0.434, which converts a natural logarithm to base 10.
 PHI_FACTOR: Final = 1.0 / _LN_10
@@ -38,18 +48,35 @@ class ArrivalWindow:
     """A sliding window of the last ``size`` intervals between the arrivals of one endpoint's heartbeats.
 
     It starts with an assumed first interval, so that phi is defined from the start. Intervals above the maximum are
-    outages, and are not recorded.
+    not regular, and count only if they are passed to :meth:`report_silence`.
+
+    Attributes:
+        recurring_pause_seconds: The second longest pause within the last ``size`` intervals, or 0.
     """
 
-    __slots__ = ("_arrived_at", "_interval_seconds_max", "_samples", "_size", "_square_sum", "_sum", "_unit_seconds")
+    __slots__ = (
+        "_arrived_at",
+        "_first_interval_seconds",
+        "_interval_seconds_max",
+        "_pauses",
+        "_samples",
+        "_size",
+        "_square_sum",
+        "_sum",
+        "_unit_seconds",
+        "recurring_pause_seconds",
+    )
 
     def __init__(self, *, first_interval_seconds: float, interval_seconds_max: float, size: int = WINDOW_SIZE) -> None:
         self._size = size
-        self._interval_seconds_max = interval_seconds_max
+        self._first_interval_seconds, self._interval_seconds_max = first_interval_seconds, interval_seconds_max
         self._unit_seconds = max(first_interval_seconds, interval_seconds_max) / _SAMPLE_MAX
         self._samples = array("i")
         self._sum = self._square_sum = 0
         self._arrived_at = -math.inf
+        self._pauses: list[tuple[float, float]] = []
+        """The end time and the length of each pause, oldest first."""
+        self.recurring_pause_seconds = 0.0
         self._record(first_interval_seconds)
 
     def __len__(self) -> int:
@@ -61,6 +88,15 @@ class ArrivalWindow:
         interval_seconds, self._arrived_at = now - self._arrived_at, now
         if interval_seconds <= self._interval_seconds_max:
             self._record(interval_seconds)
+
+    def report_silence(self, seconds: float, now: float) -> None:
+        """Record that a silence has ended at the monotonic time ``now``, and forget the pauses that are too old."""
+        interval_seconds = self._first_interval_seconds
+        if self._interval_seconds_max < seconds <= (PAUSE_INTERVALS_MAX + _RECOVERY_INTERVALS) * interval_seconds:
+            self._pauses.append((now, min(seconds, PAUSE_INTERVALS_MAX * interval_seconds)))
+        self._pauses = [pause for pause in self._pauses if now - pause[0] < self._size * interval_seconds]
+        lengths = sorted(length for _, length in self._pauses)
+        self.recurring_pause_seconds = lengths[-2] if len(lengths) > 1 else 0.0
 
     def _record(self, interval_seconds: float) -> None:
         sample = round(interval_seconds / self._unit_seconds)
@@ -90,6 +126,9 @@ class ArrivalModel(Protocol):
     def silence_at(self, phi: float, window: ArrivalWindow) -> float:
         """Return the seconds of silence after which ``phi`` is reached."""
 
+    def get_slack_seconds(self, window: ArrivalWindow) -> float:
+        """Return the part of that silence which recurring pauses have added."""
+
 
 @dataclass(frozen=True, slots=True)
 class ExponentialModel:
@@ -103,12 +142,17 @@ class ExponentialModel:
         """Return the seconds of silence after which ``phi`` is reached."""
         return window.mean_seconds * phi * _LN_10
 
+    def get_slack_seconds(self, window: ArrivalWindow) -> float:  # noqa: ARG002 - required by the protocol
+        """Return 0, because Cassandra's model does not learn from pauses."""
+        return 0.0
+
 
 @dataclass(frozen=True, slots=True)
 class NormalModel:
     """A model of normally distributed intervals.
 
-    Phi reaches 8 when the silence exceeds the mean interval plus the acceptable pause by 5.6 standard deviations.
+    Phi reaches 8 when the silence exceeds the mean interval plus the acceptable pause by 5.6 standard deviations. A
+    recurring pause takes the place of the acceptable one if it is longer.
     """
 
     acceptable_pause_seconds: float = 3.0
@@ -118,13 +162,20 @@ class NormalModel:
 
     def phi(self, silence_seconds: float, window: ArrivalWindow) -> float:
         """Return the phi after ``silence_seconds`` of silence."""
-        late_seconds = silence_seconds - window.mean_seconds - self.acceptable_pause_seconds
+        late_seconds = silence_seconds - self._get_expected_seconds(window)
         return _deviations_to_phi(late_seconds / self._get_deviation_seconds(window))
 
     def silence_at(self, phi: float, window: ArrivalWindow) -> float:
         """Return the seconds of silence after which ``phi`` is reached."""
         late_seconds = _phi_to_deviations(phi) * self._get_deviation_seconds(window)
-        return max(0.0, window.mean_seconds + self.acceptable_pause_seconds + late_seconds)
+        return max(0.0, self._get_expected_seconds(window) + late_seconds)
+
+    def get_slack_seconds(self, window: ArrivalWindow) -> float:
+        """Return the seconds by which the recurring pause, with its margin, exceeds the acceptable one."""
+        return max(0.0, PAUSE_MARGIN * window.recurring_pause_seconds - self.acceptable_pause_seconds)
+
+    def _get_expected_seconds(self, window: ArrivalWindow) -> float:
+        return window.mean_seconds + self.acceptable_pause_seconds + self.get_slack_seconds(window)
 
     def _get_deviation_seconds(self, window: ArrivalWindow) -> float:
         return max(window.deviation_seconds, self.deviation_seconds_min)
@@ -172,3 +223,8 @@ class PhiEstimator:
     def timeout_seconds(self) -> float:
         """The silence at which phi reaches the threshold."""
         return self.model.silence_at(self.threshold, self.window)
+
+    @property
+    def slack_seconds(self) -> float:
+        """The part of the timeout that recurring pauses have added."""
+        return self.model.get_slack_seconds(self.window)

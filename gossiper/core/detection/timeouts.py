@@ -70,13 +70,19 @@ class Timeouts:
         is_recent = self._state.now.monotonic - member.replied_at < self.memory_seconds
         return member.health_score if is_recent and member.health_score >= OVERLOAD_SCORE else 0
 
-    def _get_phi_timeout(self, member: Member) -> float:
+    def _get_regular_timeout(self, member: Member) -> float:
+        # Slack must delay no probe, which may find the port closed. Nor may the factors for slowness multiply it.
         watch = self.find_watch(member)
-        return self.base_seconds if watch is None else watch.detector.timeout_seconds
+        return self.base_seconds if watch is None else watch.detector.timeout_seconds - watch.detector.slack_seconds
+
+    def get_learned_timeout(self, member: Member) -> float:
+        """Return the seconds of silence that the member's own history makes acceptable, or 0 if it is not watched."""
+        watch = self.find_watch(member)
+        return 0.0 if watch is None else watch.detector.timeout_seconds
 
     def get_timeout(self, member: Member) -> float:
-        """Return the seconds of silence at which phi reaches the threshold, extended by the health scores."""
-        return self._get_phi_timeout(member) * self.get_multiplier(member)
+        """Return the suspicion timeout without slack, extended by the health scores."""
+        return self._get_regular_timeout(member) * self.get_multiplier(member)
 
     def get_vote_timeout(self, member: Member, investigation: Investigation) -> float:
         """Return the seconds of silence after which this node votes, given everything that may make the member slow."""
@@ -92,7 +98,7 @@ class Timeouts:
             is_seed=member.endpoint in state.seeds,
             shows_life=member.running_at > investigation.probing_since or (watch is not None and watch.is_renewing),
         )
-        return self._get_phi_timeout(member) * compute_timeout_factor(evidence)
+        return self._get_regular_timeout(member) * compute_timeout_factor(evidence)
 
     def list_current(self, times: dict[str, float]) -> list[str]:
         """Return the peers whose votes or requests, which arrived at ``times``, are still valid."""

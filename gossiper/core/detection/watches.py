@@ -2,6 +2,13 @@
 
 The arrival times feed a phi accrual detector. A stream is a lease of ``WATCH_HEARTBEATS`` heartbeats. Renewing it takes
 a new call, so a member that can still send but no longer takes calls falls silent too.
+
+The detector also learns from each silence after which the member continues. These rules hold:
+
+1. The watcher keeps the detector of a member that it no longer watches. A long pause gets the member convicted, and the
+   watcher would otherwise forget it just then. A new generation is another member, and starts afresh.
+2. A silence that the watcher may have caused teaches nothing, or one flaky node would slow the detection of its healthy
+   successor. That covers its own pauses, and the time in which it reaches no other peer either.
 """
 
 from __future__ import annotations
@@ -18,6 +25,8 @@ from gossiper.core.model.messages import Sender, WatchRequest
 WATCH_HEARTBEATS: Final = 15
 #: The fraction of the member's interval that must pass before a stream is opened again.
 REOPEN_INTERVALS: Final = 0.5
+#: The number of former watches that a node keeps, at up to 5 kB each.
+FORMER_WATCHES_MAX: Final = 16
 
 
 @dataclass(slots=True, eq=False)
@@ -34,6 +43,8 @@ class Watch:
     """Whether the last stream was complete, and the next has not started. The member was running a moment before."""
     arrived_at: float = NEVER
     """The time of the last heartbeat on the current stream."""
+    pause_since: float = NEVER
+    """The start of the current silence, or NEVER if its end will teach nothing."""
 
     def open(self, sender: Sender, now: float) -> list[Effect]:
         """Return the effect that opens a stream, unless one is open or was opened a moment ago."""
