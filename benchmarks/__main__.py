@@ -22,8 +22,17 @@ from typing import Final
 from benchmarks import report
 from benchmarks.common import RESULTS, ROOT, Json, collect_environment, format_environment, log_progress
 
-#: The benchmarks that report only counts and virtual time. Other load does not affect them, so they run concurrently.
-SIMULATED: Final = ("cold_start", "digests", "steady_changes", "detection", "spread", "sharded_balance")
+#: The benchmarks that report only counts and virtual time, so they run concurrently. Other load affects only the trace
+#: that ``detector_quality`` records, and all of its detectors replay the same one.
+SIMULATED: Final = (
+    "cold_start",
+    "digests",
+    "steady_changes",
+    "detection",
+    "detector_quality",
+    "spread",
+    "sharded_balance",
+)
 #: The benchmarks that depend on real time. They run one after the other.
 TIMED: Final = (
     "exchange",

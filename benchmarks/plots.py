@@ -82,3 +82,34 @@ def draw_digests(path: Path, cases: list[Json]) -> None:
         figure.legend(
             *figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=2, title=title, frameon=False
         )
+
+
+def draw_detector_quality(path: Path, traces: list[Json]) -> None:
+    """Draw the mistake rate against the detection time, with one panel for each trace of ``detector_quality``."""
+    row_count = (len(traces) + 1) // 2
+    with _open_figure(path, 9, 2.4 * row_count + 0.9) as figure:
+        for number, trace in enumerate(traces, 1):
+            axes = figure.add_subplot(row_count, 2, number)
+            rates = trace["curve"]["mistakes_per_hour"]
+            axes.plot(trace["curve"]["detection_seconds"], rates, color="0.6", label="any fixed timeout")
+            for index, (name, quality) in enumerate(trace["detectors"].items()):
+                # The rivals' markers are larger and hollow, so that equal results remain visible.
+                axes.plot(
+                    quality["detection_seconds"],
+                    quality["mistakes_per_hour"],
+                    "os^D"[index],
+                    color=f"C{index}",
+                    label=name,
+                    markersize=(8, 14, 12, 9)[index],
+                    markeredgewidth=1.5,
+                    fillstyle="none" if index else "full",
+                )
+            top = max(1.0, *rates)
+            axes.set(title=trace["title"], xlim=(0, 21), xticks=range(0, 21, 5), ylim=(-0.12 * top, 1.15 * top))
+            axes.set(xlabel="Detection time, s", ylabel="Mistakes per hour")
+            axes.grid(color="0.9")
+            axes.spines[["top", "right"]].set_visible(False)
+        title = "Lower and further left is better"
+        figure.legend(
+            *figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=3, title=title, frameon=False
+        )

@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 
 from benchmarks.common import RESULTS, ROOT, Json, format_bytes, format_compression, format_environment
 from benchmarks.engines import MONITORS
-from benchmarks.plots import Series, draw_digests, draw_plot, group_by_peer
+from benchmarks.plots import Series, draw_detector_quality, draw_digests, draw_plot, group_by_peer
 from benchmarks.states import Difference
 
 DOCUMENTS: Final = (ROOT / "docs" / "measured.md", ROOT / "README.md")
@@ -130,6 +130,7 @@ def draw_plots(results: Json, directory: Path) -> None:
     draw_plot(directory / "repair-bytes.svg", differences, title, "Rows that differ", is_bytes=True)
     title = "CPU use of an idle member, in percent of one core"
     draw_plot(directory / "idle-cpu.svg", collect_idle_cpu(results["processes"]), title, "Members", is_bytes=False)
+    draw_detector_quality(directory / "detector-quality.svg", results["detector_quality"]["traces"])
 
 
 def main() -> None:

@@ -16,6 +16,7 @@ import pytest
 
 from benchmarks import (
     detection,
+    detector_quality,
     digests,
     exchange,
     large_table,
@@ -218,6 +219,23 @@ def test_survivors_detect_a_correlated_failure() -> None:
     seconds, convicted = run_virtual(detection.measure_correlated(12, 0.5, 1))
     assert 2 < seconds < 30
     assert convicted == 0
+
+
+def test_only_gossiper_learns_a_recurring_pause() -> None:
+    result = run_benchmark("detector_quality", "--hours=0.1", "--record-seconds=1", "--member-minutes=4")
+    punctual, pausing = (list(trace["detectors"].values()) for trace in result["traces"][:2])
+    assert [quality["mistakes"] for quality in punctual] == [0, 0, 0, 0]
+    assert [quality["mistakes"] for quality in pausing] == [2, 6, 6, 0]
+    assert [quality["detection_seconds"] for quality in punctual] == pytest.approx([3.8, 3.8, 4.0, 18.2], abs=0.2)
+    assert sum(result["recorded_gaps"]) >= 0.99
+    steady, stalling = result["members"].values()
+    assert 0 == steady["convictions"] < stalling["convictions"] <= 3
+    assert steady["detection_seconds"] < stalling["detection_seconds"] <= 12
+
+
+def test_crash_during_a_wrong_suspicion_is_detected_immediately() -> None:
+    quality = detector_quality.compute_quality([2.0, 8.0], 4.0)
+    assert quality == {"mistakes": 1, "mistakes_per_hour": 360, "detection_seconds": (2 * 3 + 4 * 2 + 4 * 0) / 10}
 
 
 def test_cold_start_counts_requests_connections_and_heartbeats() -> None:
