@@ -76,12 +76,12 @@ class SuspicionLevel:
     """The effective suspicion timeout in seconds. It is extended while this node or the endpoint is slow."""
     base_timeout_seconds: float
     """The base suspicion timeout: the seconds of silence after which phi reaches the threshold."""
-    slack_seconds: float = 0.0
-    """The part of the base timeout that the endpoint's recurring pauses have added."""
     silence_curve: tuple[float, ...]
     """The silence in seconds at the end of each recent round (at most 60), oldest first."""
     round_seconds: float
     """The time between consecutive points of ``silence_curve``."""
+    slack_seconds: float = 0.0
+    """The part of the base timeout that the endpoint's recurring pauses have added."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

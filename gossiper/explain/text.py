@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from gossiper.core.model.messages import Liveness, Opinion
+from gossiper.core.model.messages import Liveness, Opinion, PhiReading
 from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED
 from gossiper.explain.explanation import Explanation, HistoryEntry, Reason, SuspicionLevel
 
@@ -350,10 +350,8 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
 
 def _build_slack_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
     """Yield a row if the observer, or the peer that watches the endpoint, has given it slack."""
-    readings = [
-        ("this node", explanation.level),
-        *((opinion.peer, opinion.reading) for opinion in explanation.opinions),
-    ]
+    readings: list[tuple[str, SuspicionLevel | PhiReading | None]] = [("this node", explanation.level)]
+    readings += [(opinion.peer, opinion.reading) for opinion in explanation.opinions]
     for watcher, reading in readings:
         if reading is not None and reading.slack_seconds:
             slack, timeout = format_duration(reading.slack_seconds), format_duration(reading.timeout_seconds)

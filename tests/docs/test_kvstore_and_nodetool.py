@@ -122,6 +122,11 @@ def test_nodetool_prints_the_documented_output(
         command, documented = tool.take("why")
         verdict = tool.substitute(documented).partition(". ")[0]
         eventually(lambda: tool.execute(command)[1].startswith(verdict), "the node is down", WAIT_SECONDS)
+        command, documented = tool.take("failuredetector")
+        header, *rows = tool.execute(command)[1].splitlines()
+        assert header.split() == documented.splitlines()[0].split()
+        (phi,) = (float(row.split()[1]) for row in rows[:2] if " down " in row)
+        assert phi > 1
 
         cluster.stdin.write("kill node3\n")
         eventually(lambda: "node3 was killed" in log.read_text(), "the node has exited", WAIT_SECONDS)

@@ -101,7 +101,8 @@ def test_cluster_view_reports_states_liveness_and_phi() -> None:
         detector = await call(admin, "GetFailureDetector")
         assert [endpoint.endpoint for endpoint in detector.endpoints] == [node.endpoint for node in nodes[1:]]
         assert detector.endpoints[0].phi < detector.phi_threshold
-        assert [view.detector for view in detector.endpoints] == ["monitors", "verdicts"]
+        assert [view.detector for view in detector.endpoints] == ["monitors", "monitors"]
+        assert {view.observer for view in detector.endpoints} <= {node.endpoint for node in nodes[:2]}
 
     run_scenario(scenario)
 

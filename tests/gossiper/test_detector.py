@@ -99,3 +99,22 @@ def test_invalid_settings_are_rejected(name: str, value: float) -> None:
     settings: dict[str, Any] = {"interval_seconds": 1, name: value}
     with pytest.raises(ValueError, match=name):
         PhiAccrualFailureDetector(**settings)
+
+
+@pytest.mark.parametrize(
+    ("gaps", "timeout_seconds"),
+    [
+        pytest.param([8], 4.28, id="one outage"),
+        pytest.param([8, 8], 11.28, id="two pauses"),
+        pytest.param([12, 1, 6, 1, 8], 11.28, id="the second longest counts"),
+        pytest.param([2.3, 2.3], 4.28, id="within the acceptable pause"),
+        pytest.param([18, 18], 21.28, id="the longest pauses"),
+        pytest.param([18.1, 18.1, 8], 4.28, id="outages"),
+        pytest.param([8, *[1] * 500, 8, *[1] * 491], 11.28, id="both in the window"),
+        pytest.param([8, *[1] * 500, 8, *[1] * 492], 4.28, id="the first has left the window"),
+    ],
+)
+def test_recurring_pause_is_expected(gaps: list[float], timeout_seconds: float) -> None:
+    gaps = [8, *[1] * 10, *gaps]  # The wait for the first heartbeat is not a pause.
+    assert observe(gaps, timeout_seconds - 0.02).is_available
+    assert not observe(gaps, timeout_seconds + 0.02).is_available

@@ -191,15 +191,17 @@ def test_failure_detector_reports_phi_only_for_watched_and_probed_members() -> N
     cluster = make_settled_cluster()
     del cluster.engines[C]
     cluster.run(4)
-    report = build_failure_detector_report(cluster.engines[A], cluster.recorders[A], cluster.now)
+    report = build_failure_detector_report(cluster.engines[A], cluster.recorders[A], cluster.now, {})
     levels = {endpoint.endpoint: endpoint for endpoint in report.endpoints}
     assert levels[C].detector == "monitors"
     assert levels[C].silence_seconds == pytest.approx(4), "a failed call must not move the start of the silence"
     assert 0 < levels[C].phi < report.phi_threshold
     cluster.run(30)
-    report = build_failure_detector_report(cluster.engines[A], cluster.recorders[A], cluster.now)
-    assert sorted(level.detector for level in report.endpoints) == ["monitors", "verdicts", "verdicts", "verdicts"]
-    assert all(level.phi < 1 for level in report.endpoints)
+    report = build_failure_detector_report(cluster.engines[A], cluster.recorders[A], cluster.now, {})
+    levels = {endpoint.endpoint: endpoint for endpoint in report.endpoints}
+    assert levels.pop(C).phi > 1, "a member that is down keeps the phi of its conviction"
+    assert sorted(level.detector for level in levels.values()) == ["monitors", "verdicts", "verdicts"]
+    assert all(level.phi < 1 for level in levels.values())
 
 
 def test_forged_conviction_is_refuted_and_counts_as_one_flap() -> None:
@@ -365,7 +367,7 @@ def test_delayed_heartbeat_does_not_revive_a_node() -> None:
 def test_flapping_member_is_explained_with_its_remaining_probation() -> None:
     cluster = make_settled_cluster()
     for _ in range(2):
-        isolate_node(cluster, 8)
+        isolate_node(cluster, 20)  # The watcher would learn to expect a shorter silence.
         cluster.run(20)
         assert explain_endpoint(cluster).liveness is Liveness.ALIVE
     isolate_node(cluster, 8)

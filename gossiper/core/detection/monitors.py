@@ -222,7 +222,7 @@ class Monitors(FailureDetection):
         watch = self._timeouts.find_watch(self._state.table.get(peer, heartbeat.sender.generation))
         if watch is None or heartbeat.sender.endpoint != peer:
             return []
-        watch.record_arrival(self._state.now.monotonic)
+        watch.record_arrival(self._state.now.monotonic, self._timeouts.health.resumed_at)
         return self._handle_reply(watch.member, heartbeat)
 
     def _handle_watch_end(self, peer: str, reason: str) -> list[Effect]:
@@ -382,6 +382,10 @@ class Monitors(FailureDetection):
         self._investigations[member].lacks_voters = True
 
     # -- reports -----------------------------------------------------------------------------------------------------
+
+    def get_watch(self) -> Watch | None:
+        """Return the current watch, if any. Do not change it."""
+        return self._timeouts.watch
 
     def get_multiplier(self, member: Member | None) -> float:
         """Return the factor that extends the timeouts for a member, because this node or that member is slow."""

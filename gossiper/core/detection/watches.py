@@ -60,9 +60,10 @@ class Watch:
         was_open, self.is_open, self.arrived_at = self.is_open, False, NEVER
         return [CloseWatch(self.member.endpoint)] if was_open else []
 
-    def record_arrival(self, now: float) -> None:
-        """Record a heartbeat on the stream."""
-        if self.arrived_at > NEVER:  # The first message answers the request, and is not on the member's schedule.
+    def record_arrival(self, now: float, resumed_at: float = NEVER) -> None:
+        """Record a heartbeat on the stream. ``resumed_at`` is the end of this node's last pause."""
+        # The first message answers the request, and those after a pause have queued up. Neither shows the schedule.
+        if self.arrived_at > NEVER and now - resumed_at >= self.member.interval_seconds:
             self.detector.window.report(now)
         self.arrived_at, self.is_renewing = now, False
 

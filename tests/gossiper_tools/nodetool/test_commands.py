@@ -515,6 +515,7 @@ def make_detector_response(*endpoints: str, pause_seconds: float = 0.0) -> gossi
                 liveness=gossip_pb2.LIVENESS_ALIVE,
                 timeout_seconds=4.5,
                 detector="monitors",
+                observer="10.0.0.1:1",
             )
             for index, endpoint in enumerate(endpoints)
         ],
@@ -522,9 +523,18 @@ def make_detector_response(*endpoints: str, pause_seconds: float = 0.0) -> gossi
 
 
 async def test_failuredetector(run: Run) -> None:
-    async with serve_admin(FakeGossip(detector=make_detector_response("10.0.0.2:1", "10.0.0.3:1"))) as port:
+    detector = make_detector_response("10.0.0.2:1", "10.0.0.3:1")
+    detector.endpoints[0].slack_seconds = 1.5
+    detector.endpoints[1].silence_seconds, detector.endpoints[1].liveness = 4.6, gossip_pb2.LIVENESS_DOWN
+    async with serve_admin(FakeGossip(detector=detector)) as port:
         result = await run("failuredetector", port=port)
-    assert result == CommandResult(0, "Endpoint    Phi\n10.0.0.2:1  0.12345679\n10.0.0.3:1  10.12345679\n", "")
+    table, notes = result.out.split("\n\n")
+    assert table.splitlines() == [
+        "Endpoint    Phi    Silence  Suspected after      State  Measured by",
+        "10.0.0.2:1  0.12   0.3 s    4.5 s (1.5 s slack)  up     10.0.0.1:1",
+        "10.0.0.3:1  10.12  4.6 s    4.5 s                down   10.0.0.1:1",
+    ]
+    assert [word in notes for word in ("conviction", "slack", "refused", "dash")] == [True, True, False, False]
 
 
 async def test_failuredetector_shows_no_phi_for_endpoints_that_are_left_to_their_monitors(run: Run) -> None:
@@ -532,14 +542,14 @@ async def test_failuredetector_shows_no_phi_for_endpoints_that_are_left_to_their
     detector.endpoints[0].detector, detector.endpoints[0].liveness = "verdicts", gossip_pb2.LIVENESS_DOWN
     async with serve_admin(FakeGossip(detector=detector)) as port:
         text, content = [await run("failuredetector", "--output", output, port=port) for output in ("text", "json")]
-    assert "- (down)" in text.out
+    assert text.out.splitlines()[1].split() == ["10.0.0.2:1", "-", "-", "-", "down", "-"]
     assert content.json["endpoints"][0]["phi"] is None
 
 
 async def test_failuredetector_reports_a_local_pause_on_stderr(run: Run) -> None:
     async with serve_admin(FakeGossip(detector=make_detector_response(pause_seconds=3.21))) as port:
         result = await run("failuredetector", port=port)
-    assert result.out == "Endpoint  Phi\n"
+    assert len(result.out.splitlines()) == 1
     assert "3.2 s" in result.err
 
 

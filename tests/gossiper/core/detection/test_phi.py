@@ -133,3 +133,19 @@ def test_default_window_keeps_as_many_intervals_as_cassandra() -> None:
     for now in range(1100):
         window.report(now)
     assert len(window) == 1000
+
+
+@pytest.mark.parametrize(("model", "slack_seconds"), [(NormalModel(0.5), 2.0), (ExponentialModel(), 0.0)])
+def test_only_the_normal_model_gives_slack_for_pauses(model: ArrivalModel, slack_seconds: float) -> None:
+    detector = PhiEstimator.for_interval(8.0, model, 0.25)
+    regular_seconds = detector.timeout_seconds
+    for seconds in 0.5, 0.5, 2.0:  # The first two are regular intervals.
+        assert detector.window.recurring_pause_seconds == 0
+        detector.window.report_silence(seconds, 100.0)
+    assert detector.window.recurring_pause_seconds == 0
+    detector.window.report_silence(2.0, 200.0)
+    assert detector.slack_seconds == slack_seconds
+    assert detector.timeout_seconds == pytest.approx(regular_seconds + slack_seconds)
+    assert detector.phi(detector.timeout_seconds) == pytest.approx(8.0)
+    detector.window.report_silence(0.25, 350.0)
+    assert detector.timeout_seconds == regular_seconds
