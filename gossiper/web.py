@@ -10,8 +10,9 @@ authentication, even if the member uses TLS. Wherever it is mounted, it rejects 
 and those in the setting ``web_hosts``, to prevent DNS rebinding.
 
 =============  =====================================================================================================
-``/``          the live status page, with the members, the leaders, their jobs and the recent events
+``/``          the live status page, with the members, the failure detector, the leaders, their jobs and recent events
 ``/live``      the page's data as server-sent events; each open connection occupies one thread
+``/gaps``      the page's heartbeat gaps as JSON, which ``kvstore cluster`` collects from its nodes
 ``/why``       the output of ``nodetool why`` for ``?endpoint=HOST:PORT``, which must be in the member's cluster view
 ``/metrics``   Prometheus metrics
 ``/healthz``   200 normally; 503 if the member has stopped by itself and the process should be restarted
@@ -104,6 +105,7 @@ class WebPage(RequestGuard):
         self._routes: dict[str, Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]]] = {
             "/": self._serve_page,
             "/live": self._serve_events,
+            "/gaps": self._serve_gaps,
             "/why": self._serve_explanation,
             "/metrics": self._serve_metrics,
             "/healthz": self._serve_healthz,
@@ -150,6 +152,18 @@ class WebPage(RequestGuard):
     def _serve_page(self, _: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         return respond(start_response, "200 OK", "text/html; charset=utf-8", page())
 
+    def _serve_gaps(self, _: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        return respond(start_response, "200 OK", "application/json", self._encode_gaps())
+
+    def _encode_gaps(self) -> str:
+        """Return the heartbeat gaps that this node has recorded, as JSON. This makes no calls to peers."""
+        try:
+            runner = self._supervisor.current.runner
+            gaps = self._member._read(lambda _: runner.recorder.gaps.describe(runner.clock().monotonic))  # noqa: SLF001 - internal
+        except NotRunningError:
+            gaps = []
+        return json.dumps(gaps)
+
     def _serve_explanation(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         endpoint = parse_qs(environ.get("QUERY_STRING", "")).get("endpoint", [""])[0]
         try:
@@ -185,6 +199,7 @@ class WebPage(RequestGuard):
                     max(_VIEWS_REFRESH_SECONDS_MIN, _VIEWS_REFRESH_SECONDS_PER_MEMBER * len(members)),
                     changed=bool(events),
                 ),
+                "gaps": self._encode_gaps(),
                 "repairs": self._repairs_cache.get_json(_REPAIRS_REFRESH_SECONDS),
                 "ring": self._ring_cache.get_json(_RING_REFRESH_SECONDS),
                 # Sending the whole history means that a client that reconnects neither misses nor repeats an event.

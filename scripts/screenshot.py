@@ -1,4 +1,4 @@
-"""Takes the screenshot ``docs/page.png`` of a repair and a killed node: ``python -m scripts.screenshot``.
+"""Takes the screenshot ``docs/page.png`` of pauses, a repair and a kill: ``python -m scripts.screenshot``.
 
 It needs Chromium on the PATH. The nodes use ports from 7500, so that it can run beside ``make cluster``.
 """
@@ -6,6 +6,7 @@ It needs Chromium on the PATH. The nodes use ports from 7500, so that it can run
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import signal
 import subprocess
@@ -46,6 +47,19 @@ def repair_missed_write(page: Page, client_address: str) -> None:
     expect(page.locator("#running")).to_contain_text("1 row streamed")
 
 
+def pause_twice(page: Page) -> None:
+    """Pause node4 twice for about 6 s, and wait until its watcher has raised the timeout."""
+    # Its watcher must not be node3, because killing that node would discard what it has learned.
+    row = page.locator("#gaps > div", has_text="node4")
+    for _ in range(2):
+        page.get_by_role("button", name="pause node4").click()
+        expect(row).to_contain_text(re.compile(r"silent ([6-9]|\d\d)\."))
+        page.get_by_role("button", name="resume node4").click()
+        expect(row).to_contain_text(re.compile(r"silent 0\..*timeout [\d.]+ s(, learned)?$"))
+        expect(row.locator(".alive")).to_be_visible()
+    expect(row).to_contain_text("learned")
+
+
 def main() -> int:
     """Run the cluster and write the picture."""
     options = ["--nodes", "5", "--repair-period-seconds", "0", "--base-port", str(BASE_PORT), "--output", "json"]
@@ -60,8 +74,9 @@ def main() -> int:
                 addresses = json.loads(line)
                 page.goto(addresses["page"])
                 repair_missed_write(page, addresses["nodes"][0]["clients"])
+                pause_twice(page)
                 kill_node(page)
-                expect(page.locator("#leader-rows b")).not_to_have_text("node3")
+                expect(page.locator("#gaps > div", has_text="node3").locator(".warning")).to_be_visible()
                 page.evaluate("document.activeElement.blur()")
                 page.mouse.move(0, 0)
                 # A palette makes the file several times smaller.

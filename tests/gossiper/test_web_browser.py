@@ -105,9 +105,19 @@ def test_events_survive_a_reload_and_a_reconnection_without_duplicates(site: Sit
     expect(broadcasts).to_have_text(expected)
 
 
+def test_page_shows_the_heartbeat_gaps_of_the_watched_member(site: Site) -> None:
+    expect(site.page.locator("#members > div")).to_have_count(1)
+    expect(site.page.locator("#detector")).to_be_hidden()
+    watched = site.cluster.start_node()
+    row = site.page.locator("#gaps > div")
+    expect(row).to_contain_text(re.compile(f"{re.escape(watched.endpoint)}.*phi"))
+    expect(row.locator("polygon").nth(5)).to_be_attached()
+
+
 def test_page_shows_the_leader_and_token_of_each_role(site: Site) -> None:
     page, cluster, observer = site.page, site.cluster, site.observer
-    expect(page.locator("#leaders")).to_contain_text("No member is a candidate")
+    expect(page.locator("#members > div")).to_have_count(1)
+    expect(page.locator("#leaders")).to_be_hidden()
     cells = page.locator("#leader-rows tr:not(.runs) td")
     hostile_role = "<img onerror=alert(1)>"
     first = cluster.start_node(metadata={"role": "web"})

@@ -29,7 +29,7 @@ from peerkit.http import WebListener
 from peerkit.logs import LogLimiter
 
 TIMEOUT_SECONDS = 30.0
-PATHS = ("/", "/live", "/why", "/metrics", "/healthz", "/readyz", "/unknown")
+PATHS = ("/", "/live", "/gaps", "/why", "/metrics", "/healthz", "/readyz", "/unknown")
 #: Names that an attacker can control, including some that resemble an address or an accepted name.
 FOREIGN_HOSTS = (
     *("evil.example", "1.com", "163.com.", "0.0.0.0.io", "wpad", "127.0.0.1.evil.example", "localhost.evil.example"),

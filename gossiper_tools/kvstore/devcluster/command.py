@@ -31,8 +31,7 @@ from peerkit.http import WebListener
 from peerkit.rpc.channels import ListenError
 
 _POLL_INTERVAL_SECONDS: Final = 0.1
-#: The role makes every node a candidate, so that the page has a leader to show. The store itself has no leader.
-_SETTINGS: Final = '[gossip]\nhost_id = "{host_id}"\nmetadata = {{role = "demo"}}\n'
+_SETTINGS: Final = '[gossip]\nhost_id = "{host_id}"\n'
 #: Host IDs determine the placement. Deriving them from the names puts a key on the same nodes in every run. With this
 #: namespace and five nodes, the first three hold the key of the tutorial.
 _HOST_ID_NAMESPACE: Final = uuid.UUID(int=16)
@@ -89,7 +88,7 @@ def run_cluster(*, nodes: int, data_dir: Path, base_port: int | None, as_json: b
 
 
 def _write_settings(node: LocalNode) -> None:
-    """Give ``node`` a settings file with its host ID and the role "demo".
+    """Give ``node`` a settings file with its host ID.
 
     Raises:
         ChildError: The file cannot be written.

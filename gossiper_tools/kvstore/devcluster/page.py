@@ -1,8 +1,10 @@
 """The web page of a local cluster: a node's status page with added buttons to kill, pause, cut off and start nodes.
 
 The page shows the view and the event history of the node that has run undisturbed for the longest time, because that
-node has the most complete history. To prevent cross-site request forgery, each action must include a token that is
-embedded in the page and that other sites cannot read.
+node has the most complete history. The heartbeat gaps come from all nodes, because each watches one other.
+
+To prevent cross-site request forgery, each action must include a token that is embedded in the page and that other
+sites cannot read.
 """
 
 from __future__ import annotations
@@ -11,9 +13,10 @@ import http.client
 import json
 import secrets
 import signal
+import socket
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from typing import Final
 from wsgiref.types import StartResponse, WSGIEnvironment
 
@@ -24,6 +27,8 @@ from peerkit.http import SECURITY_HEADERS, respond
 
 #: The timeout for reading from a node's page. A live node sends an event every 2 s.
 _READ_TIMEOUT_SECONDS: Final = 5.0
+#: The timeout for a node's heartbeat gaps. It is short, because the picture of the other nodes waits for them.
+_GAPS_TIMEOUT_SECONDS: Final = 0.5
 _RETRY_DELAY_SECONDS: Final = 0.3
 _REQUEST_BYTES_MAX: Final = 1_000
 
@@ -37,6 +42,8 @@ class ClusterPage:
         self._cut_off_nodes: set[str] = set()
         self._disturbed_at = dict.fromkeys(self._nodes, float("-inf"))
         self._token = secrets.token_urlsafe()
+        self._relay_sockets: dict[socket.socket, str] = {}
+        """The web address of the node from which each open event stream is relayed."""
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Handle an HTTP request."""
@@ -46,6 +53,8 @@ class ClusterPage:
         if path == "/live":
             start_response("200 OK", [("Content-Type", "text/event-stream"), *SECURITY_HEADERS])
             return self._stream_events()
+        if path == "/gaps":
+            return respond(start_response, "200 OK", "application/json", json.dumps(self._collect_gaps()))
         if path == "/":
             return respond(start_response, "200 OK", "text/html; charset=utf-8", page({"token": self._token}))
         return self._proxy_request(f"{path}?{environ.get('QUERY_STRING', '')}", start_response)
@@ -85,6 +94,7 @@ class ClusterPage:
         elif action == "pause":
             node.signal(signal.SIGSTOP)
             self._paused_nodes.add(name)
+            self._interrupt_relays(node)
         elif action == "resume":
             node.signal(signal.SIGCONT)
             self._paused_nodes.discard(name)
@@ -121,6 +131,30 @@ class ClusterPage:
             except ChildError:
                 continue
 
+    def _collect_gaps(self) -> list[object]:
+        """Return the heartbeat gaps that the nodes have recorded. To a node that is cut off, every peer is silent."""
+        isolated_addresses = {
+            node.ready.get("web") for name, node in self._nodes.items() if name in self._cut_off_nodes
+        }
+        gaps: list[object] = []
+        for address in self._iter_web_addresses():
+            if address in isolated_addresses:
+                continue
+            with (
+                suppress(OSError, http.client.HTTPException, ValueError),
+                closing(http.client.HTTPConnection(address, timeout=_GAPS_TIMEOUT_SECONDS)) as connection,
+            ):
+                connection.request("GET", "/gaps")
+                gaps += json.load(connection.getresponse())
+        return gaps
+
+    def _interrupt_relays(self, node: LocalNode) -> None:
+        """End the event streams from a paused node, so that the page switches to another without a timeout."""
+        for relay_socket, address in self._relay_sockets.copy().items():
+            if address == node.ready.get("web"):
+                with suppress(OSError):
+                    relay_socket.shutdown(socket.SHUT_RDWR)
+
     def _proxy_request(self, path: str, start_response: StartResponse) -> Iterable[bytes]:
         for address in self._iter_web_addresses():
             try:
@@ -154,8 +188,12 @@ class ClusterPage:
         """Relay the events of the node at ``address`` until it fails, or until an action makes another preferable."""
         last_event = self._build_nodes_event()
         yield last_event
-        with closing(http.client.HTTPConnection(address, timeout=_READ_TIMEOUT_SECONDS)) as connection:
+        with ExitStack() as stack:
+            connection = http.client.HTTPConnection(address, timeout=_READ_TIMEOUT_SECONDS)
+            stack.callback(connection.close)
             connection.request("GET", "/live")
+            self._relay_sockets[connection.sock] = address
+            stack.callback(self._relay_sockets.pop, connection.sock)
             response = connection.getresponse()
             lines = []
             while response.status == http.client.OK and (line := response.readline()):

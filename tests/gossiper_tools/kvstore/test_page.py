@@ -19,9 +19,9 @@ pytestmark = pytest.mark.slow
 
 
 @contextmanager
-def local_cluster(*options: str) -> Iterator[dict[str, Any]]:
+def local_cluster(*options: str, interval_seconds: float = 0.2) -> Iterator[dict[str, Any]]:
     """Start a local cluster and yield its addresses."""
-    options += ("--base-port", "0", "--interval-seconds", "0.2", "--output", "json")
+    options += ("--base-port", "0", "--interval-seconds", str(interval_seconds), "--output", "json")
     command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", *options]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -32,7 +32,7 @@ def local_cluster(*options: str) -> Iterator[dict[str, Any]]:
 
 
 @pytest.mark.timeout(240)
-def test_buttons_work_by_keyboard_on_a_phone_and_move_the_leader(chromium: str) -> None:
+def test_buttons_work_by_keyboard_on_a_phone(chromium: str) -> None:
     with (
         local_cluster("--nodes", "3") as cluster,
         open_in_browser(chromium, cluster["page"], viewport={"width": 390, "height": 844}) as page,
@@ -45,13 +45,11 @@ def test_buttons_work_by_keyboard_on_a_phone_and_move_the_leader(chromium: str) 
 
         expect(counts).to_have_text(re.compile("^3 alive"))
         expect(page.locator("#repair")).to_contain_text("Next repair")
-        leader_row = page.locator("#leader-rows tr:has(b)")
-        _, old_leader, old_token = leader_row.inner_text().split()
-        press("kill", old_leader, "1 down")
-        assert int(leader_row.filter(has_not_text=old_leader).inner_text().split()[2]) > int(old_token)
+        expect(page.locator("#leaders")).to_be_hidden()
+        press("kill", "node2", "1 down")
         expect(page.locator("p.why", has_text="connection refused")).to_be_visible()
-        expect(page.get_by_role("button", name=f"start {old_leader}")).to_be_focused()
-        press("start", old_leader, "^3 alive")
+        expect(page.get_by_role("button", name="start node2")).to_be_focused()
+        press("start", "node2", "^3 alive")
         press("pause", "node3", "1 down")
         expect(page.get_by_text(re.compile("node3 is down .* all others"))).to_be_visible()
         press("resume", "node3", "^3 alive")
@@ -81,7 +79,7 @@ def test_five_members_and_the_repair_fit_a_laptop_and_no_next_repair_is_announce
 
         def expect_no_scrolling() -> None:
             expect(members).to_have_count(5)
-            for element in (*members.all(), repair):
+            for element in (*members.all(), page.locator("#detector"), repair):
                 expect(element).to_be_in_viewport(ratio=0.99)
 
         expect_no_scrolling()
@@ -93,3 +91,38 @@ def test_five_members_and_the_repair_fit_a_laptop_and_no_next_repair_is_announce
         expect_no_scrolling()
         expect(repair).to_contain_text("no repair scheduled")
         expect(repair).not_to_contain_text("Next repair")
+
+
+@pytest.mark.timeout(240)
+def test_silence_of_a_paused_node_crosses_the_line_and_two_pauses_move_it(chromium: str) -> None:
+    with (
+        local_cluster("--nodes", "5", interval_seconds=1.0) as cluster,
+        open_in_browser(chromium, cluster["page"], viewport={"width": 1280, "height": 900}) as page,
+    ):
+        rows = page.locator("#gaps > div")
+        row = rows.filter(has_text="node1")  # The page itself comes from this node at first.
+
+        def measure_line_seconds() -> float:
+            return -float((row.locator("polyline").get_attribute("points") or "").split()[0].split(",")[1])
+
+        expect(rows.filter(has_text="phi")).to_have_count(5)
+        first_line_seconds = measure_line_seconds()
+        for _ in range(2):
+            expect(row).not_to_contain_text("learned")
+            page.get_by_role("button", name="pause node1").click()
+            expect(rows.filter(has_text="no data")).to_have_count(1)  # The paused node is the watcher of another.
+            expect(row.locator("polygon").first).to_have_class("late")
+            expect(row.locator(".down")).to_be_visible()
+            expect(row).to_contain_text(re.compile(r"silent ([7-9]|\d\d)\."))
+            expect(page.locator("p.why", has_text="DOWN")).to_be_visible()
+            for element in (*page.locator("#members > div").all(), *page.locator("section:visible").all()):
+                expect(element).to_be_in_viewport(ratio=0.99)
+            expect(rows.last).to_be_in_viewport(ratio=0.99)
+            page.get_by_role("button", name="resume node1").click()
+            expect(rows.locator(".alive")).to_have_count(5)
+            expect(row).not_to_contain_text("slow")
+
+        expect(row).to_contain_text("learned")
+        expect(row.locator(".late")).to_have_count(2)
+        expect(rows.locator(".late")).to_have_count(2)
+        assert measure_line_seconds() > first_line_seconds
