@@ -191,13 +191,13 @@ def test_failure_detector_reports_phi_only_for_watched_and_probed_members() -> N
     cluster = make_settled_cluster()
     del cluster.engines[C]
     cluster.run(4)
-    report = build_failure_detector_report(cluster.engines[A], cluster.recorders[A], cluster.now, {})
+    report = build_failure_detector_report(cluster.engines[A], cluster.recorders[A], cluster.now)
     levels = {endpoint.endpoint: endpoint for endpoint in report.endpoints}
     assert levels[C].detector == "monitors"
     assert levels[C].silence_seconds == pytest.approx(4), "a failed call must not move the start of the silence"
     assert 0 < levels[C].phi < report.phi_threshold
     cluster.run(30)
-    report = build_failure_detector_report(cluster.engines[A], cluster.recorders[A], cluster.now, {})
+    report = build_failure_detector_report(cluster.engines[A], cluster.recorders[A], cluster.now)
     levels = {endpoint.endpoint: endpoint for endpoint in report.endpoints}
     assert levels.pop(C).phi > 1, "a member that is down keeps the phi of its conviction"
     assert sorted(level.detector for level in levels.values()) == ["monitors", "verdicts", "verdicts"]

@@ -85,8 +85,8 @@ GOSSIP_RATES: Final[Mapping[str, Rate]] = {
     "slow": Rate(0.4, 0.005, 0.05),
     "links": Rate(0.8, 0.05, 0.3),
 }
-#: This rate is drawn last, so that it does not change the other settings of a seed.
-RECURRING_PAUSES_RATE: Final = Rate(0.35, 0.03, 0.15)
+#: These rates are drawn last, so that they do not change the other settings of a seed.
+LATE_GOSSIP_RATES: Final[Mapping[str, Rate]] = {"recurring_pauses": Rate(0.35, 0.03, 0.15)}
 LEADER_RATES: Final[Mapping[str, Rate]] = {
     "join": Rate(0.4, 0.01, 0.1),
     "crash": Rate(0.6, 0.02, 0.2),
@@ -220,7 +220,8 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
     if rng.random() < LARGE_FRACTION:
         swarm = replace(swarm, nodes=options.nodes or rng.randint(*LARGE_NODES))
     if not options.leaders:
-        return replace(swarm, rates={**swarm.rates, "recurring_pauses": draw_rate(*RECURRING_PAUSES_RATE)})
+        late_rates = {name: draw_rate(*bounds) for name, bounds in LATE_GOSSIP_RATES.items()}
+        return replace(swarm, rates={**swarm.rates, **late_rates})
     if options.seed % SEEDS_PER_CHURN == 0:
         # A sole seed that restarts without its disk knows nobody, and is a cluster of its own until it is found.
         swarm = replace(swarm, has_churn=True, nodes=options.nodes or CHURN_NODES, seeds=max(2, swarm.seeds))

@@ -18,6 +18,7 @@ from tests.simulation.jobs.plan import FAMILIES
 from tests.simulation.options import (
     GOSSIP_RATES,
     JOB_SECONDS,
+    LATE_GOSSIP_RATES,
     LEADER_RATES,
     STORE_ACTION_RATES,
     STORE_FAULT_RATES,
@@ -97,7 +98,7 @@ def test_starved_members_are_not_convicted_and_return_to_idle() -> None:
 
 
 def test_every_fault_has_a_rate() -> None:
-    assert FAULTS.keys() == GOSSIP_RATES.keys() | LEADER_RATES.keys()
+    assert FAULTS.keys() == GOSSIP_RATES.keys() | LEADER_RATES.keys() | LATE_GOSSIP_RATES.keys()
     assert STORE_FAULTS.keys() == STORE_ACTION_RATES.keys() | STORE_FAULT_RATES.keys()
 
 

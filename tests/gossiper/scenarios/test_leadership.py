@@ -350,7 +350,7 @@ async def test_probation_gives_way_only_if_there_is_no_substitute(cluster: Membe
         await others[0].publish(dict(WORKERS))
     for seconds in (15, 40, 60, 20):
         cluster.split([flapping], others)
-        await asyncio.sleep(8)
+        await asyncio.sleep(20)  # Its watcher would learn to expect a shorter silence.
         cluster.network.heal_all()
         await asyncio.sleep(seconds)
     assert len(list_claims(cluster)) == 1
