@@ -81,7 +81,7 @@ class GapRecorder:
     def _describe_member(self, member: Member, gaps: _Gaps, now: float) -> dict[str, object]:
         seconds = max(0.0, self._engine.health.measure_seconds(gaps.heard_at, now))
         multiplier = self._engine.detection.get_multiplier(member) if member.is_alive else 1.0
-        reading = Silence(seconds, gaps.detector, has_arrivals=True).read(multiplier)
+        reading = Silence(seconds, gaps.detector, has_arrivals=True, multiplier=multiplier).read()
         return {
             "endpoint": member.endpoint,
             "watcher": self._engine.state.endpoint,

@@ -151,7 +151,8 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
             return _get_up_verdict(explanation)
         case Reason.SUSPECTED:
             cause, advice = _diagnose(explanation)
-            return f"is SUSPECT: {cause}, but too few nodes confirm that", advice
+            doubt = "its watcher expects such pauses" if _find_slack(explanation) else "too few nodes confirm that"
+            return f"is SUSPECT: {cause}, but {doubt}", advice
         case Reason.PROBATION:
             verdict = (
                 f"is DOWN: it replies again, but is on probation because it went down {explanation.conviction_count} "
@@ -336,7 +337,10 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
         yield "Last heartbeat", f"{_format_age(received_age_seconds)} from {source}{delay_text}"
     if explanation.level is not None and explanation.gossip_ended_seconds is None:
         yield from _build_phi_rows(explanation, explanation.level, width)
-    yield from _build_slack_rows(explanation)
+    if found := _find_slack(explanation):
+        watcher, reading = found
+        slack, timeout = format_duration(reading.slack_seconds), format_duration(reading.timeout_seconds)
+        yield "Slack", f"{slack}, because its pauses recur; {watcher} suspects it after {timeout} of silence"
     if explanation.monitors and explanation.gossip_ended_seconds is None:
         agreement = (
             f"; {explanation.required_votes} must agree that it is DOWN" if len(explanation.monitors) > 1 else ""
@@ -348,15 +352,11 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
         yield "Confirmed by", _format_endpoints(explanation.convicted_by, explanation.observer)
 
 
-def _build_slack_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
-    """Yield a row if the observer, or the peer that watches the endpoint, has given it slack."""
+def _find_slack(explanation: Explanation) -> tuple[str, SuspicionLevel | PhiReading] | None:
+    """Return the watcher that has given the endpoint slack, and its values. That may be the observer or a peer."""
     readings: list[tuple[str, SuspicionLevel | PhiReading | None]] = [("this node", explanation.level)]
     readings += [(opinion.peer, opinion.reading) for opinion in explanation.opinions]
-    for watcher, reading in readings:
-        if reading is not None and reading.slack_seconds:
-            slack, timeout = format_duration(reading.slack_seconds), format_duration(reading.timeout_seconds)
-            yield "Slack", f"{slack}, because its pauses recur; {watcher} suspects it after {timeout} of silence"
-            return
+    return next(((name, reading) for name, reading in readings if reading is not None and reading.slack_seconds), None)
 
 
 def _get_probes_since_reply(explanation: Explanation) -> list[HistoryEntry]:
@@ -391,7 +391,8 @@ def _build_phi_rows(explanation: Explanation, level: SuspicionLevel, width: int)
     if is_convicted and level.phi < level.threshold and was_refused:
         threshold_text = "a refused connection is enough to convict it"
     elif level.timeout_seconds > level.base_timeout_seconds:
-        threshold_text += f"; this node currently waits for {format_duration(level.timeout_seconds)}"
+        verb = "waited" if is_convicted else "currently waits"
+        threshold_text += f"; this node {verb} for {format_duration(level.timeout_seconds)}"
     silence_text = format_duration(level.silence_seconds)
     moment_text = ", when it went DOWN" if is_convicted else ""
     yield "Phi", f"{phi} after {silence_text} of silence{moment_text}; {threshold_text}"

@@ -188,7 +188,7 @@ def format_failuredetector(response: GetFailureDetectorResponse) -> str:
     notes = []
     if down:
         notes.append("an endpoint that is down has the values of its conviction.")
-    if any(view.phi < response.phi_threshold for view in down):
+    if any(view.phi < response.phi_threshold / 2 for view in down):
         notes.append("a refused connection convicts an endpoint before phi reaches the threshold.")
     if any(view.slack_seconds for view in measured):
         notes.append("slack is the time that an endpoint's recurring pauses have added.")

@@ -12,7 +12,7 @@ stream or a failed call to a neighbor opens an *investigation*. With an interval
 
     then          With three votes, the watcher convicts the member, and the conviction spreads as a rumour.
 
-If the member's pauses recur, its watcher votes later, and no other node convicts the member before that.
+If the member's pauses recur, its watcher votes later. The other nodes wait for that vote while the watcher replies.
 
 This module turns events into evidence, and ``investigator`` acts on it. A conviction by enough of a member's monitors
 takes effect immediately. One from anywhere else, such as the other side of a partition, takes effect only after this
@@ -69,8 +69,9 @@ from gossiper.limits import OBSERVERS_MAX
 UNKNOWN_INTERVALS: Final = 36
 #: The number of intervals for which a heartbeat makes the monitors of a member that is not alive probe it.
 RETURNING_INTERVALS: Final = 2
-#: The multiple of the time of a late heartbeat by which a peer has acknowledged a request to probe the member.
-CUT_OFF_FACTOR: Final = 1.5
+#: A silence can be a pause once it exceeds the time of a late heartbeat by this factor. By then, other peers have been
+#: asked, so this node knows that the cause is neither its own link to the member nor its isolation.
+PAUSE_FACTOR_MIN: Final = 1.5
 #: The range of the delay before a conviction from elsewhere is verified, as fractions of the time of a late heartbeat.
 VERIFICATION_DELAY_RANGE: Final = (0.2, 0.5)
 
@@ -195,8 +196,12 @@ class Monitors(FailureDetection):
     def _end_silence(self, watch: Watch) -> list[Effect]:
         """Let the detector learn from a silence that has ended, and log if that gives the member slack."""
         detector, had_slack = watch.detector, watch.detector.slack_seconds > 0
-        detector.window.report_silence(self._timeouts.measure(watch.pause_since), self._state.now.monotonic)
+        seconds = 0.0 if watch.pause_since == NEVER else self._timeouts.measure(watch.pause_since)
+        is_pause = seconds > PAUSE_FACTOR_MIN * self._timeouts.late_seconds
+        detector.window.report_silence(seconds if is_pause else 0.0, self._state.now.monotonic)
         watch.pause_since = NEVER
+        if is_pause and detector.slack_seconds and seconds < detector.timeout_seconds:
+            self._state.peers.forgive_convictions(watch.member)
         if had_slack or not detector.slack_seconds:
             return []
         text = (
@@ -214,9 +219,16 @@ class Monitors(FailureDetection):
         is_nearly_late = timeouts.measure(watch.heard_at) + self._interval_seconds > late_seconds
         if is_nearly_late and timeouts.has_lasted(watch.heard_at, late_seconds):
             self._investigator.coordinate(watch.member, watch.heard_at)
-            relays = self._investigations[watch.member].relays
-            if relays and not any(relays.values()) and timeouts.measure(watch.heard_at) > CUT_OFF_FACTOR * late_seconds:
-                watch.pause_since = NEVER  # No peer replies, so this node may be the one that is cut off.
+            self._check_isolation(watch)
+
+    def _check_isolation(self, watch: Watch) -> None:
+        """Learn nothing from the current silence if no other peer replies either."""
+        timeouts, investigation = self._timeouts, self._investigations.get(watch.member)
+        if investigation is None or not investigation.relays or any(investigation.relays.values()):
+            return
+        late_seconds = timeouts.late_seconds * timeouts.get_multiplier(watch.member)
+        if timeouts.measure(watch.heard_at) > PAUSE_FACTOR_MIN * late_seconds:
+            watch.pause_since = NEVER
 
     def _handle_heartbeat(self, peer: str, heartbeat: Heartbeat) -> list[Effect]:
         watch = self._timeouts.find_watch(self._state.table.get(peer, heartbeat.sender.generation))
@@ -275,6 +287,7 @@ class Monitors(FailureDetection):
         """Return the messages for the nodes that asked about a member. Call this before its investigation ends."""
         effects: list[Effect] = []
         if (watch := self._timeouts.find_watch(member)) is not None:
+            self._check_isolation(watch)
             effects += self._end_silence(watch)
             watch.heard_at = watch.pause_since = self._state.now.monotonic
         elif member in self._former_watches:
@@ -409,11 +422,11 @@ class Monitors(FailureDetection):
             is_dated = investigation.silent_since > member.replied_at
             since = investigation.silent_since if is_dated else investigation.probing_since
             seconds = max(0.0, timeouts.health.measure_seconds(since, now))
-            silences[member] = Silence(seconds, timeouts.regular_detector, has_arrivals=False)
+            silences[member] = Silence(seconds, timeouts.regular_detector, False, timeouts.get_multiplier(member))
         if watch is not None and watch.member.is_alive:
             since = watch.heard_at
             if watch.member in self._investigations:
                 since = self._investigations[watch.member].silent_since
             seconds = max(0.0, timeouts.health.measure_seconds(since, now))
-            silences[watch.member] = Silence(seconds, watch.detector, has_arrivals=True)
+            silences[watch.member] = Silence(seconds, watch.detector, True, timeouts.get_multiplier(watch.member))
         return silences

@@ -228,3 +228,8 @@ class PhiEstimator:
     def slack_seconds(self) -> float:
         """The part of the timeout that recurring pauses have added."""
         return self.model.get_slack_seconds(self.window)
+
+    @property
+    def regular_timeout_seconds(self) -> float:
+        """The timeout without the slack."""
+        return self.timeout_seconds - self.slack_seconds

@@ -73,7 +73,7 @@ class Timeouts:
     def _get_regular_timeout(self, member: Member) -> float:
         # Slack must delay no probe, which may find the port closed. Nor may the factors for slowness multiply it.
         watch = self.find_watch(member)
-        return self.base_seconds if watch is None else watch.detector.timeout_seconds - watch.detector.slack_seconds
+        return self.base_seconds if watch is None else watch.detector.regular_timeout_seconds
 
     def get_learned_timeout(self, member: Member) -> float:
         """Return the seconds of silence that the member's own history makes acceptable, or 0 if it is not watched."""

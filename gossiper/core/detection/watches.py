@@ -9,6 +9,7 @@ The detector also learns from each silence after which the member continues. The
    watcher would otherwise forget it just then. A new generation is another member, and starts afresh.
 2. A silence that the watcher may have caused teaches nothing, or one flaky node would slow the detection of its healthy
    successor. That covers its own pauses, and the time in which it reaches no other peer either.
+3. A pause that the watcher has come to expect ends the member's probation. Further pauses would keep restarting it.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Watch:
         was_open, self.is_open, self.arrived_at = self.is_open, False, NEVER
         return [CloseWatch(self.member.endpoint)] if was_open else []
 
-    def record_arrival(self, now: float, resumed_at: float = NEVER) -> None:
+    def record_arrival(self, now: float, resumed_at: float) -> None:
         """Record a heartbeat on the stream. ``resumed_at`` is the end of this node's last pause."""
         # The first message answers the request, and those after a pause have queued up. Neither shows the schedule.
         if self.arrived_at > NEVER and now - resumed_at >= self.member.interval_seconds:

@@ -8,7 +8,7 @@ It runs from ``TRANSITIONS``. Monitors and gossiped heartbeats are two sources o
    member down until ``detection.monitors`` has accepted it.
 3. A generation that has announced its end never becomes alive again.
 4. A member that is convicted repeatedly must keep replying for longer and longer before it is readmitted,
-   unless the layer above has waived that probation.
+   unless the layer above has waived that probation, or its watcher now expects such silences.
 5. Events are emitted after the change.
 
 Sources: Cassandra's ``Gossiper.markAlive`` and ``convict``, and the incarnation numbers of SWIM (Das et al., 2002).
@@ -262,6 +262,10 @@ class PeerLiveness:
         """Record that a probe got no reply."""
         member.probe_failed_at = self._table.now.monotonic
         self.apply(member, Trigger.PROBE_FAILURE)
+
+    def forgive_convictions(self, member: Member) -> None:
+        """Let the earlier convictions of a member cause no probation on this node, whose admission the others adopt."""
+        member.conviction_count = 0
 
     # -- questions ---------------------------------------------------------------------------------------------------
 

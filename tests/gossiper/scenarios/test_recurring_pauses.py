@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import combinations
 
 import pytest
 from members import Members, cluster_of
@@ -101,7 +102,7 @@ async def test_slack_ends_when_the_pauses_have_left_the_window(cluster: Members)
 
 
 @KINDS
-@pytest.mark.parametrize("seconds", [3.6, 6, 14])
+@pytest.mark.parametrize("seconds", [2.4, 3.6, 6, 14])
 @cluster_of(4)
 async def test_stalls_of_a_watcher_give_no_other_member_slack(cluster: Members, seconds: int, kind: str) -> None:
     watcher = cluster.nodes[3]
@@ -116,9 +117,25 @@ async def test_stalls_of_a_watcher_give_no_other_member_slack(cluster: Members, 
 async def test_broken_link_to_the_watcher_gives_no_slack(cluster: Members) -> None:
     await asyncio.sleep(3)
     member = cluster.nodes[3]
-    cluster.split([member], [find_watcher(cluster, member)])
+    watcher = find_watcher(cluster, member)
+    for left, right in combinations(cluster.nodes, 2):
+        cluster.network.delay(left.endpoint, right.endpoint, 0.1)
+    cluster.split([member], [watcher])
     await asyncio.sleep(60)
-    assert await time_conviction(cluster, member) < PUNCTUAL_SECONDS + 0.5
+    assert [report.slack_seconds for report in watcher.failure_detector().endpoints] == [0, 0, 0]
+
+
+@cluster_of(4)
+async def test_frequent_pauses_do_not_keep_a_member_on_probation(cluster: Members) -> None:
+    await asyncio.sleep(3)
+    member = cluster.nodes[3]
+    for _ in range(5):
+        cluster.pause(member)
+        await asyncio.sleep(6)
+        cluster.resume(member)
+        await asyncio.sleep(2)
+        await cluster.assert_view_stays(member, "alive", seconds=3)
+    assert count_convictions(cluster, member) == 2
 
 
 @pytest.mark.parametrize("is_paused", [False, True])
@@ -137,9 +154,10 @@ async def test_slack_does_not_delay_the_detection_of_an_exit(cluster: Members, i
 async def test_member_with_slack_is_convicted_promptly_if_its_watcher_fails_too(cluster: Members) -> None:
     member = cluster.nodes[3]
     await stall(cluster, member, 15, 15)
-    cluster.network.hang(find_watcher(cluster, member).endpoint)
+    watcher = find_watcher(cluster, member)
+    cluster.network.hang(watcher.endpoint)
     cluster.network.hang(member.endpoint)
-    await cluster.wait_for_view(member, "down", by=[node for node in cluster.nodes if node is not member][:1])
+    await cluster.wait_for_view(member, "down", by=set(cluster.nodes) - {member, watcher}, within_seconds=10)
 
 
 @cluster_of(5)
@@ -196,13 +214,39 @@ async def test_slack_is_logged_once_and_shown_by_every_node(cluster: Members, ca
                 assert (report.observer, 8 < report.slack_seconds < 11) == (watcher.endpoint, True)
 
 
+@cluster_of(4)
+async def test_explanation_during_an_expected_pause_names_the_slack(cluster: Members) -> None:
+    *others, member = cluster.nodes
+    await stall(cluster, member, 14, 14)
+    monitor = next(node for node in others if node is not find_watcher(cluster, member))
+    cluster.pause(member)
+    await asyncio.sleep(8)
+    verdict = format_explanation(await monitor.explain(member.endpoint)).partition("\n\n")[0]
+    cluster.resume(member)
+    assert "pauses" in verdict
+
+
+@cluster_of(4)
+async def test_timeout_at_a_conviction_includes_the_extension_for_a_slow_member(cluster: Members) -> None:
+    await asyncio.sleep(3)
+    member = cluster.nodes[3]
+    cluster.pause(member)
+    await asyncio.sleep(2)
+    cluster.resume(member)
+    await asyncio.sleep(0.1)
+    await time_conviction(cluster, member)
+    report = (await collect_reports(cluster.nodes[0]))[member.endpoint]
+    assert report.timeout_seconds == pytest.approx(report.silence_seconds, abs=0.1)
+    assert report.timeout_seconds > 6
+
+
 @cluster_of(6)
 async def test_every_node_shows_the_values_of_a_conviction(cluster: Members) -> None:
     *others, member = cluster.nodes
     await stall(cluster, member, 8)
     watcher = find_watcher(cluster, member)
     cluster.pause(member)
-    await asyncio.sleep(8)
+    await asyncio.sleep(14)
     cluster.resume(member)
     await asyncio.sleep(4)  # The member is on probation, and its watcher has learned from this second pause.
     reports = [(await collect_reports(node))[member.endpoint] for node in others]

@@ -112,5 +112,5 @@ def test_renewal_lasts_from_a_complete_stream_to_the_next_heartbeat() -> None:
     for is_complete in (False, True, True, False):
         watch.record_end(is_complete=is_complete)
         history.append(watch.is_renewing)
-    watch.record_arrival(1.0)
+    watch.record_arrival(1.0, resumed_at=-10.0)
     assert [*history, watch.is_renewing] == [False, True, True, True, False]

@@ -30,9 +30,9 @@ def cut_off(cluster: Cluster, rounds: int, healed_rounds: int) -> None:
 
 def flap(cluster: Cluster) -> None:
     """Let a member pass a probation, and then start another."""
-    cut_off(cluster, 8, 4)
-    cut_off(cluster, 8, 14)
-    cut_off(cluster, 8, 4)
+    cut_off(cluster, 20, 4)
+    cut_off(cluster, 20, 14)
+    cut_off(cluster, 20, 4)
 
 
 def interrupt_probation(cluster: Cluster) -> None:
