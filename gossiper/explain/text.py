@@ -305,7 +305,7 @@ def _build_summary_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
         yield (
             "Flapping",
             (
-                f"it went down {explanation.conviction_count} times recently, so it must reply for "
+                f"it went down {explanation.conviction_count} times recently, so it may have to reply for "
                 f"{format_duration(explanation.probation_seconds)} before it is marked UP"
             ),
         )

@@ -191,7 +191,7 @@ def format_failuredetector(response: GetFailureDetectorResponse) -> str:
     if any(view.phi < response.phi_threshold / 2 for view in down):
         notes.append("a refused connection convicts an endpoint before phi reaches the threshold.")
     if any(view.slack_seconds for view in measured):
-        notes.append("slack is the time that an endpoint's recurring pauses have added.")
+        notes.append("slack is added for pauses that recur. Other monitors suspect earlier, but wait for the watcher.")
     if len(measured) < len(views):
         notes.append("a dash means that no node that was asked has measured the endpoint; see 'nodetool why'.")
     return "\n".join([*format_table(rows), *([""] if notes else []), *(f"Note: {note}" for note in notes)])
