@@ -30,8 +30,9 @@ from tests.simulation.run import run_seed
 from tests.simulation.store.faults import STORE_FAULTS
 
 #: A small sample of seeds. ``make soak`` runs many more. Seed 14 has ten nodes, and seed 104 mixes the modes.
-#: In the last one, a member learns that a node has moved and left before it notices the crash at the old address.
-GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203)
+#: In 8901203, a member learns that a node has moved and left before it notices the crash at the old address.
+#: In 871036, a node joins through a member that has convicted all others, and that then falls silent.
+GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203, 871036)
 #: The last seed once made a coordinator finish its decommission during a request.
 STORE_SEEDS = (*range(8), 8910036)
 #: The first of these seeds recycles members, and the others inject faults.

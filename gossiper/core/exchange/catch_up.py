@@ -75,6 +75,8 @@ class CatchUp:
         is_silent = self.due == math.inf and waited_intervals > SILENT_INTERVALS
         # Other newcomers are no alternative, because calling them would make a slow seed slower.
         has_alternative = any(other is not member and not state.is_young(other) for other in state.peers.live)
+        # The view from a member that was cut off shows the established ones as convicted, although they may be running.
+        has_alternative |= any(other.is_convicted and not other.is_stopped for other in state.peers.absent)
         if is_down or (is_silent and has_alternative):
             self.stop()
 
