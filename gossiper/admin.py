@@ -44,7 +44,7 @@ GOSSIP_ENDED_MESSAGE: Final = "gossip has ended on this node; restart it"
 DRAINED_MESSAGE: Final = "this node was drained and is no longer serving; restart it"
 LEFT_CLUSTER_MESSAGE: Final = "this node has left the cluster; to bring it back, restart it"
 #: How long a report on the failure detector waits for the watchers.
-_ASK_SECONDS: Final = 2.0
+_WATCHERS_WAIT_SECONDS: Final = 2.0
 #: The maximum wait that a request may specify. The client or a proxy would time out before a longer wait ended.
 WAIT_SECONDS_MAX: Final = 3_600.0
 
@@ -174,7 +174,9 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     @_rpc
     async def GetFailureDetector(self, _: admin_pb2.GetFailureDetectorRequest) -> admin_pb2.GetFailureDetectorResponse:  # noqa: N802
         """Return the phi value of every peer that has not left or been removed, as its watcher sees it."""
-        report = await self._supervisor.loop.run(collect_phi_report, self._supervisor.current.runner, _ASK_SECONDS)
+        report = await self._supervisor.loop.run(
+            collect_phi_report, self._supervisor.current.runner, _WATCHERS_WAIT_SECONDS
+        )
         return fill_message(admin_pb2.GetFailureDetectorResponse(), report, _LIVENESS_TO_PROTO)
 
     @_rpc

@@ -86,19 +86,20 @@ async def collect_views(runner: ProtocolRunner, timeout_seconds: float) -> dict[
 
 async def collect_phi_report(runner: ProtocolRunner, timeout_seconds: float) -> FailureDetectorReport:
     """Report on every peer as its watcher sees it. In a large cluster, those that are not alive come first."""
-    engine, questions = runner.engine, []
+    engine = runner.engine
+    queries: list[tuple[str, str]] = []
     peers = [member for member in engine.state.table if member is not engine.state.table.local]
     if engine.state.table.has_verdicts and runner.running and not engine.stopped:
         for member in sorted(peers, key=lambda member: (member.liveness is Liveness.ALIVE, member.endpoint)):
-            if len(questions) >= PHI_REQUESTS_MAX:
+            if len(queries) >= PHI_REQUESTS_MAX:
                 break
             if member.generation and not member.is_stopped:
                 monitors = engine.state.overlay.find_monitors(member)
                 # The watcher of a member that is down may have failed with it. Its other monitors have voted.
                 observers = monitors[:1] if member.is_alive else monitors
-                questions += [(peer, member.endpoint) for peer in observers if peer != engine.state.endpoint]
+                queries += [(peer, member.endpoint) for peer in observers if peer != engine.state.endpoint]
     opinions: dict[str, list[Opinion]] = {}
-    for (_, endpoint), reply in (await _ask(runner, questions[:PHI_REQUESTS_MAX], timeout_seconds)).items():
+    for (_, endpoint), reply in (await _query(runner, queries[:PHI_REQUESTS_MAX], timeout_seconds)).items():
         if reply is not None and reply.opinion is not None:
             opinions.setdefault(endpoint, []).append(reply.opinion)
     return build_failure_detector_report(engine, runner.recorder, runner.clock(), opinions)
@@ -109,19 +110,19 @@ async def _ask_live_peers(runner: ProtocolRunner, endpoint: str, timeout_seconds
     if not runner.running or runner.engine.stopped:
         return {}  # Without gossip, this node does not know which peers are alive.
     peers = sorted({peer.endpoint for peer in runner.engine.state.peers.live} - {endpoint})
-    replies = await _ask(runner, [(peer, endpoint) for peer in peers], timeout_seconds)
+    replies = await _query(runner, [(peer, endpoint) for peer in peers], timeout_seconds)
     return {peer: reply for (peer, _), reply in replies.items()}
 
 
-async def _ask(
-    runner: ProtocolRunner, questions: Sequence[tuple[str, str]], timeout_seconds: float
+async def _query(
+    runner: ProtocolRunner, queries: Sequence[tuple[str, str]], timeout_seconds: float
 ) -> dict[tuple[str, str], ViewReply | None]:
     """Send a ``ViewRequest`` for each pair of a peer and an endpoint, and return the replies by pair."""
-    replies: dict[tuple[str, str], ViewReply | None] = dict.fromkeys(questions)
-    remaining_questions = iter(questions)
+    replies: dict[tuple[str, str], ViewReply | None] = dict.fromkeys(queries)
+    remaining_queries = iter(queries)
 
     async def ask_remaining_peers() -> None:
-        for peer, endpoint in remaining_questions:
+        for peer, endpoint in remaining_queries:
             with suppress(TransportError):
                 request = ViewRequest(runner.engine.state.sender, endpoint)
                 reply = await runner.outbound.call(peer, request, timeout_seconds)
@@ -131,6 +132,6 @@ async def _ask(
 
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_seconds), asyncio.TaskGroup() as tasks:
-            for _ in range(min(len(questions), VIEW_REQUESTS_IN_FLIGHT_MAX)):
+            for _ in range(min(len(queries), VIEW_REQUESTS_IN_FLIGHT_MAX)):
                 tasks.create_task(ask_remaining_peers(), name="ask peers for their views")
     return replies

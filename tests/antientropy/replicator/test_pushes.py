@@ -12,7 +12,7 @@ import pytest
 from replicated_dicts import HOUR, Rows, Store, count_scans, fail, in_cluster, start, start_settled
 
 from antientropy import VALUE_BYTES_MAX, AsyncReplicator, Replicator
-from gossiper import Gossiper, LifecycleError, RemoteError
+from gossiper import AsyncGossiper, Gossiper, LifecycleError, RemoteError
 from gossiper.testing import MemoryCluster
 
 
@@ -154,7 +154,12 @@ def test_rows_wait_for_the_start_and_the_join(join_seconds: int) -> None:
         (a,), new = await start(cluster, {}), Store({})
         if join_seconds:
             cluster.network.hang(a.member.endpoint)
-        await cluster.start_node(setup=lambda g: (new.attach(g), new.put("before")), wait=False)
+
+        def attach_and_write(member: AsyncGossiper) -> None:
+            new.attach(member)
+            new.put("before")
+
+        await cluster.start_node(setup=attach_and_write, wait=False)
         new.put("after")
         await asyncio.sleep(join_seconds)
         cluster.network.resume(a.member.endpoint)
