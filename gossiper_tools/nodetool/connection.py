@@ -79,13 +79,15 @@ class NodeClient:
         host, _, port = endpoint.rpartition(":")
         return NodeClient(host.strip("[]"), int(port), self.timeout_seconds, self._security, cluster)
 
-    def query(self, method: str, **fields: Any) -> Any:
+    def query(self, method: str, wait_seconds: float = 0.0, **fields: Any) -> Any:
         """Return the response of a read-only ``GossipAdminService`` method, such as ``GetNodeInfo``.
+
+        The deadline is ``--timeout`` plus ``wait_seconds``.
 
         Raises:
             WrongClusterError: The response is the view of another cluster. Clusters can share ports and credentials.
         """
-        response = self._call(self._gossip, "gossip", method, 0.0, fields)
+        response = self._call(self._gossip, "gossip", method, wait_seconds, fields)
         if method == "GetClusterView" and self._cluster not in {None, response.cluster_name}:
             message = f"{self.address} is a member of {response.cluster_name!r}, not of {self._cluster!r}"
             raise WrongClusterError(message, ExitStatus.USAGE)

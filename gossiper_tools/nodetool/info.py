@@ -218,7 +218,7 @@ def failuredetector(options: Options) -> None:
     up. Use 'nodetool why' to investigate a single endpoint.
     """
     with connect(options) as node:
-        response = node.execute("GetFailureDetector", _WATCHERS_WAIT_SECONDS)
+        response = node.query("GetFailureDetector", _WATCHERS_WAIT_SECONDS)
         node_info = node.query("GetNodeInfo")
     if not node_info.gossip_active:
         click.echo("nodetool: gossip is off on this node, so these values are stale (see 'nodetool status')", err=True)
