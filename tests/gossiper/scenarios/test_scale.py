@@ -206,13 +206,13 @@ async def test_members_that_flap_together_cannot_vouch_for_each_other(cluster: M
         await cluster.wait_for_view(first, "down", by=others)
         await cluster.wait_for_view(second, "down", by=others)
         down_at = now()
-        await asyncio.sleep(5)
+        await asyncio.sleep(15)  # A shorter cut that recurs is an expected pause, which has no probation.
         cluster.network.heal_all()
         if len(down_seconds) == 3:
             break
         await cluster.converged(timeout_seconds=200)
         down_seconds.append(now() - down_at)
-    assert down_seconds == pytest.approx([7, 15, 39], abs=4)
+    assert down_seconds == pytest.approx([17, 25, 49], abs=4)
     await asyncio.sleep(15)
     for node in (first, second):
         assert node.endpoint not in {owner.endpoint for owner in node.owners("key", 6)}
