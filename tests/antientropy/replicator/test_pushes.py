@@ -1,4 +1,4 @@
-"""What ``push`` delivers, on dicts in virtual time."""
+"""Tests the delivery of pushed rows, on dicts in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the repair service of a replicator reports to ``nodetool``, in virtual time."""
+"""Tests the reports that a replicator gives to ``nodetool``, in virtual time."""
 
 from __future__ import annotations
 
