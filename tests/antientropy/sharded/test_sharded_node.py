@@ -14,7 +14,8 @@ from sharded_nodes import KEYS, ShardedCluster, back_up, fails_with, in_cluster
 
 from antientropy import ClusterError, ConfigError, MemoryRowStore, Row, ShardedNode
 from antientropy.errors import StoreCorruptError
-from antientropy.sharded.core.placement import partition_of
+from antientropy.repair.rpc.memory import SERVICE_NAME
+from antientropy.sharded.core.placement import PARTITIONS, partition_of
 from antientropy.sharded.core.roster import PartitionState
 from antientropy.sharded.core.versions import version_at
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError, PublishError
@@ -44,6 +45,26 @@ async def test_node_that_is_leaving_does_not_create_the_cluster(cluster: Sharded
         await cluster.start(2, 3)
         await cluster[2].wait_ready(timeout_seconds=30)
         assert not any(cluster[1]._ring.change_counts), "node 1 must never have held a partition"
+
+
+@pytest.mark.slow
+@in_cluster
+async def test_growing_from_three_to_six_nodes_takes_few_calls(cluster: ShardedCluster) -> None:
+    """The new nodes receive about 384 partitions, so one more call for each would exceed the limit."""
+    keys = {partition_of(key := b"key%d" % number): key for number in range(3_000)}
+    assert len(keys) == PARTITIONS
+    await cluster.start(1, 2, 3)
+    await cluster.settle()
+    await cluster.write(list(keys.values()))
+    with (
+        patch.object(cluster.network, "call", wraps=cluster.network.call) as call,
+        patch.object(cluster.network, "stream", wraps=cluster.network.stream) as stream,
+    ):
+        await cluster.start(4, 5, 6)
+        await cluster.settle()
+    services = [arguments[2] for arguments, _ in call.call_args_list + stream.call_args_list]
+    assert 0 < services.count(SERVICE_NAME) <= 600
+    cluster.assert_rows_are_on_exactly_their_owners()
 
 
 @pytest.mark.slow
