@@ -1,6 +1,6 @@
 """Measure what a Replicator costs: CPU time beside a bare scan, memory by the size of the values, and bytes.
 
-Usage: ``python -m benchmarks.own_store [--rows N] [--differences N] [--runs N] [--fill-rows N] [--only-fill] [--json]``
+Usage: ``python -m benchmarks.own_store [--rows N] [--differences N] [--runs N] [--fill-rows N] [--only P] [--json]``
 
 Each of two replicas is a process with a SQLite table. The CPU time is that of the whole process, including gossip.
 """
@@ -27,6 +27,7 @@ from antientropy import RepairState, RepairStatistics, Replicator
 from benchmarks.common import Json, create_parser, format_table, print_result
 from gossiper import Gossiper
 
+PARTS: Final = ("fill", "repairs", "memory")
 VALUE_BYTES: Final = 100
 LARGE_VALUE_BYTES: Final = 10_000
 UPSERT: Final = """
@@ -49,7 +50,9 @@ class Node:
             cls.gossiper, "kv", lambda: scan(path), lambda rows: merge(path, rows), interval_seconds=None
         )
         cls.gossiper.start()
-        cls.gossiper.wait_settled()
+        if seeds:  # The first replica has nobody to wait for.
+            has_settled = cls.gossiper.wait_settled()
+            assert has_settled, cls.gossiper.members()
         return cls.gossiper.endpoint
 
     @classmethod
@@ -93,6 +96,8 @@ def start_replicas(
 ) -> Iterator[tuple[list[ProcessPoolExecutor], list[Path]]]:
     context, rng = get_context("spawn"), Random(1)
     with TemporaryDirectory() as directory, ProcessPoolExecutor(1, context) as a, ProcessPoolExecutor(1, context) as b:
+        for node in a, b:
+            node.submit(time.process_time)  # The first task starts the process, so that both import concurrently.
         paths = [Path(directory, name) for name in "ab"]
         merge(
             paths[0], ((f"key{number:09}", time.time_ns(), rng.randbytes(value_bytes)) for number in range(row_count))
@@ -160,11 +165,15 @@ def main() -> None:
     parser.add_argument("--differences", type=int, default=1000, help="changed rows (default: %(default)s)")
     parser.add_argument("--runs", type=int, default=5, help="repetitions (default: %(default)s)")
     parser.add_argument("--fill-rows", type=int, default=1_000_000, help="rows to fill in (default: %(default)s)")
-    parser.add_argument("--only-fill", action="store_true", help="measure only the filling of an empty replica")
+    parser.add_argument("--only", choices=PARTS, help="measure only this part")
     options = parser.parse_args()
-    figures = measure_fill(options.fill_rows)
-    if not options.only_fill:
+    parts = [options.only] if options.only else PARTS
+    figures: Json = {}
+    if "fill" in parts:
+        figures |= measure_fill(options.fill_rows)
+    if "repairs" in parts:
         figures |= measure_repairs(options.rows, options.differences, options.runs)
+    if "memory" in parts:
         for value_bytes in VALUE_BYTES, LARGE_VALUE_BYTES:
             figures |= measure_memory(options.rows // 20, value_bytes)
     print_result({"figures": figures}, format_table(["measure", "result"], figures.items()), as_json=options.json)

@@ -57,13 +57,18 @@ def test_calls_are_compared_with_bare_grpc() -> None:
 
 
 def test_memory_of_a_replicator_does_not_grow_with_the_values() -> None:
-    *_, small, large = run_benchmark("own_store", "--rows=100000", "--runs=1", "--fill-rows=10")["figures"].values()
+    small, large = run_benchmark("own_store", "--rows=100000", "--only=memory")["figures"].values()
     assert large - small < 20, "the large values have 50 MB in all"
 
 
 def test_filling_an_empty_replica_is_timed_alone() -> None:
-    (cpu_seconds,) = run_benchmark("own_store", "--fill-rows=1000", "--only-fill")["figures"].values()
+    (cpu_seconds,) = run_benchmark("own_store", "--fill-rows=1000", "--only=fill")["figures"].values()
     assert cpu_seconds > 0
+
+
+def test_repairs_of_a_replicator_are_compared_with_a_bare_scan() -> None:
+    result = run_benchmark("own_store", "--rows=2000", "--differences=10", "--runs=1", "--only=repairs")
+    assert min(result["figures"].values()) > 0
 
 
 def test_pushed_rows_are_timed_and_all_arrive() -> None:
