@@ -73,6 +73,21 @@ async def test_third_pause_causes_no_conviction(cluster: Members, size: int, sec
     assert seconds < await time_conviction(cluster, member) < min(21.5, 1.25 * (seconds + 2) + 1.5)
 
 
+@pytest.mark.parametrize(("first_delay_seconds", "gap_seconds"), [(0, 3), (3, 1.2)])
+@cluster_of(5)
+async def test_pauses_soon_after_the_start_or_a_readmission_are_learned(
+    cluster: Members, first_delay_seconds: float, gap_seconds: float
+) -> None:
+    member = cluster.nodes[0]
+    for delay_seconds in first_delay_seconds, gap_seconds:
+        await asyncio.sleep(delay_seconds)
+        cluster.pause(member)
+        await asyncio.sleep(8)
+        cluster.resume(member)
+    await asyncio.sleep(25)
+    assert await time_conviction(cluster, member) > 10
+
+
 @pytest.mark.parametrize("lengths", [(12,), (20, 20), (20, 8)])
 @cluster_of(3)
 async def test_outages_teach_nothing(cluster: Members, lengths: tuple[int, ...]) -> None:

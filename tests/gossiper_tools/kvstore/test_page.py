@@ -105,9 +105,17 @@ def test_silence_of_a_paused_node_crosses_the_line_and_two_pauses_move_it(chromi
         def measure_line_seconds() -> float:
             return -float((row.locator("polyline").get_attribute("points") or "").split()[0].split(",")[1])
 
+        def expect_regular_heartbeats() -> None:
+            # The newest gap comes first. The selector matches the current silence and three gaps that were not late.
+            expect(row.locator("polygon:nth-child(-n+4):not(.late)")).to_have_count(4)
+            # A slow member is convicted later, and a silence that lasts too long is an outage.
+            expect(row).not_to_contain_text("slow")
+
         expect(rows.filter(has_text="phi")).to_have_count(5)
         first_line_seconds = measure_line_seconds()
         for _ in range(2):
+            # A readmitted member is alive up to a round before its watcher returns to it and can time a pause.
+            expect_regular_heartbeats()
             expect(row).not_to_contain_text("learned")
             page.get_by_role("button", name="pause node1").click()
             expect(rows.filter(has_text="no data")).to_have_count(1)  # The paused node is the watcher of another.
@@ -120,8 +128,8 @@ def test_silence_of_a_paused_node_crosses_the_line_and_two_pauses_move_it(chromi
             expect(rows.last).to_be_in_viewport(ratio=0.99)
             page.get_by_role("button", name="resume node1").click()
             expect(rows.locator(".alive")).to_have_count(5)
-            expect(row).not_to_contain_text("slow")
 
+        expect_regular_heartbeats()
         expect(row).to_contain_text("learned")
         expect(row.locator(".late")).to_have_count(2)
         expect(rows.locator(".late")).to_have_count(2)
