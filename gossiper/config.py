@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from gossiper.coordination.roles import check_published_role
-from gossiper.core.model.application_states import is_valid_key
 from gossiper.core.model.endpoints import Networks, expand_port_range, parse_endpoint
 from gossiper.core.model.messages import States
 from gossiper.core.state.local import check_values
@@ -82,8 +81,6 @@ class GossipConfig(SecuritySettings):
             ``set_status("NORMAL")``. Default: "NORMAL".
         interval_seconds: The time between heartbeats. Digests are exchanged in every interval while views differ, and
             otherwise in every fifth. Default: 1.
-        quiet_keys: The keys of application states that change frequently and should therefore spread only in rounds.
-            Default: only LOAD.
         failure_detection: With "monitors", four peers watch each node and three must agree that it is down. With
             "heartbeats", each node decides independently from gossiped heartbeats, as in Cassandra. That needs an
             exchange in every interval, and one probe of every other node. All nodes of a cluster must use the same
@@ -149,7 +146,6 @@ class GossipConfig(SecuritySettings):
 
     # Gossip
     interval_seconds: float = 1.0
-    quiet_keys: tuple[str, ...] = ()
 
     # Failure detection
     failure_detection: str = "monitors"
@@ -181,7 +177,7 @@ class GossipConfig(SecuritySettings):
             raise ConfigTypeError(errors)
         # Copy the collections, so that the caller cannot change them after they have been validated.
         object.__setattr__(self, "metadata", States(dict(self.metadata)))
-        for key in ("seeds", "quiet_keys", "allowed_networks", "tls_roles", "web_hosts"):
+        for key in ("seeds", "allowed_networks", "tls_roles", "web_hosts"):
             object.__setattr__(self, key, tuple(getattr(self, key)))
         if self.secret is not None and not isinstance(self.secret, str):
             object.__setattr__(self, "secret", tuple(self.secret))
@@ -235,9 +231,6 @@ class GossipConfig(SecuritySettings):
         except ValueError as error:
             errors.append(f"allowed_networks: {error}")
         errors += find_security_errors(self, self.cluster_name)
-        invalid_keys = [name for name in self.quiet_keys if not is_valid_key(name)]
-        if invalid_keys:
-            errors.append(f"quiet_keys: {invalid_keys[0]!r} is not a valid application state key")
         return errors
 
     def _validate_metadata(self) -> list[str]:

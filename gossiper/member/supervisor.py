@@ -48,6 +48,7 @@ class Supervisor:
     Attributes:
         config: The settings that the application has chosen.
         current: The incarnation of the last start. Before the first, it is one that never runs.
+        quiet_keys: The keys whose changes are never pushed, at the request of attachments.
         stop_count: How often the application has called ``stop``.
         locate: A function that returns the path to use for one of the application's. Only a sandbox changes it.
     """
@@ -69,6 +70,7 @@ class Supervisor:
         self.locate: Callable[[Path], Path] = Path
         self._transport, self._clock = transport, clock
         self._subscribe, self._add_admin_service = subscribe, add_admin_service
+        self.quiet_keys: tuple[str, ...] = ()
         self.stop_count = 0
         self._start_lock = threading.Lock()
         self.current = self._build_incarnation(config)
@@ -87,6 +89,7 @@ class Supervisor:
         runner = ProtocolRunner(
             config, services=services, transport=self._transport, tls=tls, clock=self._clock, metrics=self.metrics
         )
+        runner.quiet_keys = self.quiet_keys
         if self.loop.own_thread:
             runner.watchdog = ApplicationWatchdog(min(1.0, max(0.1, config.acceptable_pause_seconds / 3)))
         for observer in self.registrations.observers:

@@ -24,7 +24,7 @@ def collect_problems(**settings: Any) -> list[str]:
 @pytest.mark.parametrize(
     ("settings", "pattern"),
     [
-        ({"quiet_keys": "role"}, "quiet_keys: .*list.*'role'"),
+        ({"tls_roles": "role"}, "tls_roles: .*list.*'role'"),
         ({"min_members": 1.5}, r"min_members: .*integer.*1\.5"),
         ({"interval_seconds": "1"}, "interval_seconds: .*number.*'1'"),
         ({"interval_seconds": True}, "interval_seconds: .*number.*true"),
@@ -39,7 +39,6 @@ def collect_problems(**settings: Any) -> list[str]:
         ({"host_id": "7"}, "host_id: .*UUID.*'7'"),
         ({"min_members": 0}, "min_members: .*0"),
         ({"failure_detection": "short"}, "failure_detection: .*monitors.*'short'"),
-        ({"quiet_keys": ("a b",)}, "quiet_keys: .*'a b'"),
     ],
 )
 def test_invalid_setting_is_reported(settings: dict[str, Any], pattern: str) -> None:

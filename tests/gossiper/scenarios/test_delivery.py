@@ -80,11 +80,11 @@ async def test_burst_before_stop_arrives(cluster: Members) -> None:
 
 @cluster_of(2)
 async def test_values_of_member_that_stops_silently_arrive(cluster: Members) -> None:
-    guest = await cluster.start_node(initial_status="BOOT", quiet_keys=("result",))
+    guest = await cluster.start_node(initial_status="BOOT")
     await asyncio.sleep(3.5)
-    await guest.publish({"result": "done"})
+    await guest.publish({"LOAD": "done"})  # A quiet key, which no rumour has carried.
     await guest.stop()
-    assert [view and view.get("result") for view in (node.member(guest.endpoint) for node in cluster.nodes)] == [
+    assert [view and view.get("LOAD") for view in (node.member(guest.endpoint) for node in cluster.nodes)] == [
         "done"
     ] * 2
 

@@ -19,6 +19,7 @@ from antientropy.sharded.core import placement
 from antientropy.sharded.core.placement import PARTITION_RANGES, PARTITIONS, Candidate, assign_owners, partition_of
 from antientropy.sharded.reporter import INITIAL_VALUES
 from gossiper import GossipError
+from gossiper.core.dissemination import rumours
 from tests.simulation.machine import Machine
 from tests.simulation.options import Options
 from tests.simulation.process import KilledError, get_current_process
@@ -90,6 +91,7 @@ class StoreWorld(World):
             patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 30.0),
             # Otherwise the first scheduled repair would hide a replica that does not catch up.
             patch("antientropy.core.repair_schedule.INITIAL_DELAY_SECONDS", 3_600.0),
+            patch.object(rumours, "QUIET_KEYS", rumours.QUIET_KEYS.union(self._quiet_keys)),
             patch.object(logging.Logger, "error", check_log),
             patch("antientropy.sharded.core.roster.assign_owners", assign_blocks),
             patch("antientropy.repair.service.Replica", SynchronousReplica),
@@ -107,7 +109,6 @@ class StoreWorld(World):
         settings = {
             "cluster_name": "simulation",
             "interval_seconds": 2.0,
-            "quiet_keys": self._quiet_keys,
             "join_timeout_seconds": 6.0,
             "forget_seconds": self._forget_seconds,
             "rack": f"rack{rng.randrange(self._rack_count)}",
