@@ -60,8 +60,22 @@ def test_urgent_change_carries_a_quiet_one_until_that_has_settled(value: str | N
     change_health(cluster)
     assert list_pushed_keys(cluster) == {"LOAD", "HEALTH"}
     assert not list_uninformed(cluster)
-    cluster.run(SETTLED_ROUNDS)
+    cluster.run(SETTLED_INTERVALS - 10)
     change_health(cluster)
+    assert list_pushed_keys(cluster) == {"LOAD", "HEALTH"}
+    cluster.run(15)
+    change_health(cluster)
+    assert list_pushed_keys(cluster) == {"HEALTH"}
+
+
+def test_old_urgent_change_is_forwarded_by_the_first_member_that_fetches_it() -> None:
+    cluster = make_settled_cluster()
+    cluster.dropped_request_types = {GossipDigestSyn, Rumour}
+    cluster.dispatch(A, HealthChangeRequested(serving=False, reason="draining"))
+    cluster.run(SETTLED_ROUNDS)
+    cluster.dropped_request_types = set()
+    cluster.effects.clear()
+    cluster.run(5)
     assert list_pushed_keys(cluster) == {"HEALTH"}
 
 
