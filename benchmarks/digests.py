@@ -32,7 +32,14 @@ from benchmarks.common import (
 from benchmarks.engines import MODES, MONITORS, EnginePair, count_sent_bytes
 from benchmarks.peers import CASSANDRA, skip_if_unavailable
 from benchmarks.plots import draw_digests
-from benchmarks.states import AGE_SECONDS, Difference, build_snapshot, build_steady_snapshots
+from benchmarks.states import (
+    AGE_SECONDS,
+    Difference,
+    build_join_snapshot,
+    build_restart_snapshot,
+    build_snapshot,
+    build_steady_snapshots,
+)
 from gossiper.core.exchange.rounds import IDLE_ROUNDS
 from gossiper.core.state.overlay import FANOUT
 from gossiper.transport.grpc import COMPRESSION_THRESHOLD_BYTES
@@ -47,15 +54,19 @@ CHANGE_SECONDS_RANGE: Final = range(1, AGE_SECONDS[0] // 2 + 1)
 
 LEGEND: Final = f"""\
 With monitors, which is the default, each member streams its heartbeat to one peer. With heartbeats, all members gossip
-all heartbeats, as in Cassandra.
+all heartbeats, as in Cassandra. Cassandra publishes its load every 60 s, so it is never idle in practice.
 
 Each cell gives the payload before → after gzip, without the headers of gRPC, TLS, TCP and IP. gossiper sends the
 second figure, because it compresses messages of {COMPRESSION_THRESHOLD_BYTES} bytes or more. Cassandra sends the first
 within a data center. Its second figure applies the same compression to its messages.
 
 Modelled: the messages are real, but a model decides what differs between two nodes and how often they gossip. In it,
-every member publishes `LOAD` at the given period, and changes spread only through digests. That is what gossiper does
-for its `quiet_keys`. Changes of other keys are also pushed, which costs more."""
+every member publishes `LOAD` at the given period, and changes spread only through digests. gossiper does the same
+for `LOAD`, and for any key that changes more than about once a second in the whole cluster.
+
+In a join, one node knows only itself, and the other knows all members. Cassandra's figure is the one exchange that the
+seed starts with the newcomer, without the shadow round. After a restart, only the node that starts the exchange knows
+the new generation of a third member."""
 RECORDED_NOTE: Final = """\
 Recorded: Cassandra did not run here, because that requires `java` and `mvn`. It appears only where the stored run has
 a figure, which is for 10, 100, 1,000 and 10,000 members, and for changes every 60 and 10 s."""
@@ -70,23 +81,46 @@ class Scenario(NamedTuple):
     change_seconds: int | None = None
 
 
+ALL_DIFFER: Final = Scenario("All members differ", "until two nodes agree", is_steady=False)
+JOIN: Final = Scenario("A join", "until two nodes agree", is_steady=False)
+RESTART: Final = Scenario("One member restarted", "until two nodes agree", is_steady=False)
+#: The scenarios in which two nodes disagree about who the members are.
+MEMBERSHIP_SCENARIOS: Final = (JOIN, RESTART)
+
+
 def list_scenarios(periods: list[int]) -> list[Scenario]:
-    """Return an idle cluster, steady changes at each of ``periods``, and two completely different nodes."""
+    """Return the scenarios with fixed members: changes at each of ``periods``, no changes, and all values different."""
     rate = "per member and second, modelled"
     return [
-        Scenario("Idle", rate, is_steady=True),
         *(Scenario(f"A change every {period} s", rate, is_steady=True, change_seconds=period) for period in periods),
-        Scenario("All members differ", "until two nodes agree", is_steady=False),
+        Scenario("Idle", rate, is_steady=True),
+        ALL_DIFFER,
     ]
 
 
 def _build_snapshots(scenario: Scenario, members: int, neighbor_count: int | None = None) -> Iterator[Json]:
-    if not scenario.is_steady:
+    if scenario == JOIN:
+        return iter([build_join_snapshot(members)])
+    if scenario == RESTART:
+        return iter([build_restart_snapshot(members)])
+    if scenario == ALL_DIFFER:
         return iter([build_snapshot(members, Difference.ALL_VALUES)])
     count = min(SAMPLES_MAX, max(SAMPLES_MIN, SAMPLED_MEMBERS // members))
     return build_steady_snapshots(
         members, count=count, change_seconds=scenario.change_seconds, neighbor_count=neighbor_count
     )
+
+
+def _build_cassandra_snapshots(scenario: Scenario, members: int) -> Iterator[Json]:
+    for snapshot in _build_snapshots(scenario, members):
+        # Cassandra replies only about the endpoints that a SYN lists, so the seed must start the exchange.
+        yield snapshot | {"a": snapshot["b"], "b": snapshot["a"]} if scenario == JOIN else snapshot
+
+
+def _synchronize(pair: EnginePair) -> list[bytes]:
+    messages = pair.synchronize()
+    assert pair.is_converged()
+    return messages
 
 
 def _summarize(exchanges: list[list[bytes]], exchanges_per_second: float = 1.0, stream_bytes: float = 0.0) -> Json:
@@ -102,14 +136,21 @@ def _summarize(exchanges: list[list[bytes]], exchanges_per_second: float = 1.0, 
 def measure_gossiper(scenarios: list[Scenario], members: int, title: str) -> list[Json]:
     """Return gossiper's case for each scenario, in the mode that ``title`` names."""
     log_progress(f"{members:,} members: {title}")
-    pair, has_monitors = EnginePair(build_snapshot(members), MODES[title]), title == MONITORS
+    equal_views = build_snapshot(members, Difference.NONE)
+    pair, has_monitors = EnginePair(equal_views, MODES[title]), title == MONITORS
     cases = []
     for scenario in scenarios:
-        exchanges = []
-        for snapshot in _build_snapshots(scenario, members, FANOUT if has_monitors else None):
-            pair.load(snapshot)
-            exchanges.append(pair.synchronize())
-            assert pair.is_converged()
+        snapshots, exchanges = _build_snapshots(scenario, members, FANOUT if has_monitors else None), []
+        if scenario in MEMBERSHIP_SCENARIOS:
+            # A pair can load other values, but not other members or generations.
+            exchanges = [_synchronize(EnginePair(snapshot, MODES[title])) for snapshot in snapshots]
+        else:
+            # The nodes of a running cluster have agreed before. Without that, a first exchange would count as idle.
+            pair.load(equal_views)
+            _synchronize(pair)
+            for snapshot in snapshots:
+                pair.load(snapshot)
+                exchanges.append(_synchronize(pair))
         if has_monitors and scenario.is_steady:
             # Heartbeats are streamed instead of gossiped, so an idle member exchanges digests less often.
             rate = 1 / IDLE_ROUNDS if scenario.change_seconds is None else 1.0
@@ -129,8 +170,9 @@ def measure_cassandra(scenarios: list[Scenario], sizes: list[int]) -> list[Json]
         with tempfile.TemporaryDirectory(prefix="benchmark-") as directory:
             paths = [Path(directory) / f"{number}.jsonl" for number in range(len(scenarios))]
             for scenario, path in zip(scenarios, paths, strict=True):
+                snapshots = _build_cassandra_snapshots(scenario, members)
                 with path.open("w") as file:
-                    file.writelines(f"{json.dumps(snapshot)}\n" for snapshot in _build_snapshots(scenario, members))
+                    file.writelines(f"{json.dumps(snapshot)}\n" for snapshot in snapshots)
             output = CASSANDRA.run("--messages", *paths)["messages"]
         for scenario, exchanges in zip(scenarios, output, strict=True):
             figures = _summarize([list(map(base64.b64decode, exchange)) for exchange in exchanges])
@@ -154,7 +196,7 @@ def load_recorded_cases(scenarios: list[Scenario], sizes: list[int]) -> list[Jso
 
 def measure(sizes: list[int], periods: list[int]) -> Json:
     """Return the ``cases`` of all scenarios, sizes and libraries, and whether those of Cassandra are recorded."""
-    scenarios, cases = list_scenarios(periods), list[Json]()
+    scenarios, cases = [*list_scenarios(periods), *MEMBERSHIP_SCENARIOS], list[Json]()
     for members, title in product(sizes, MODES):
         cases += measure_gossiper(scenarios, members, title)
     with skip_if_unavailable(CASSANDRA):

@@ -86,9 +86,15 @@ def build_summary(results: Json) -> str:
     }
     swim = ("memberlist", "kinship")
     rows = [
-        _format_digest_row("Gossip per member and second among 1,000 idle members ¹", digests, "Idle"),
-        _format_digest_row("The same if each changes a value every 60 s ¹", digests, "A change every 60 s"),
+        _format_digest_row(
+            "Gossip per member and second if 1,000 members each change a value every 60 s ¹",
+            digests,
+            "A change every 60 s",
+        ),
         _format_digest_row("The same if each changes a value every 10 s ¹", digests, "A change every 10 s"),
+        _format_digest_row("The same if all are idle ¹", digests, "Idle"),
+        _format_digest_row("A node learns all 1,000 members when it joins", digests, "A join"),
+        _format_digest_row("Two nodes that differ in one restarted member of 1,000", digests, "One member restarted"),
         _format_digest_row("Two nodes that differ in all 1,000 members", digests, "All members differ"),
         _format_row("CPU time of that exchange", exchange_ms, ("Cassandra",), "{:.1f} ms".format, min),
         _format_row("IP traffic per second of an idle process, one of 100 ²", ip_bytes, swim, format_bytes, min),

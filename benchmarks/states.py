@@ -78,6 +78,26 @@ def build_snapshot(endpoints: int, difference: Difference = Difference.HEARTBEAT
     return snapshot | {side: build_side(side) for side in "ab"}
 
 
+def build_join_snapshot(endpoints: int) -> Json:
+    """Return the views of a newcomer ``a``, which knows only itself, and of a seed ``b``, which knows all members."""
+    snapshot = build_snapshot(endpoints, Difference.NONE)
+    newcomer = snapshot["a"]
+    view = [entry for entry in newcomer["view"] if entry["endpoint"] == newcomer["endpoint"]]
+    return snapshot | {"a": newcomer | {"view": view}}
+
+
+def build_restart_snapshot(endpoints: int) -> Json:
+    """Return two views that are equal, except that only ``a`` knows that a third member restarted two seconds ago."""
+    snapshot = build_snapshot(endpoints, Difference.NONE)
+    owners, view = {snapshot[side]["endpoint"] for side in "ab"}, list(snapshot["a"]["view"])
+    index = next(index for index, entry in enumerate(view) if entry["endpoint"] not in owners)
+    version = version_of(1, 0)
+    values = [value | {"version": version} for value in view[index]["values"]]
+    restart = {"generation": EPOCH_SECONDS - 2, "heartbeat": 2, "states_version": version, "values": values}
+    view[index] = view[index] | restart
+    return snapshot | {"a": snapshot["a"] | {"view": view}}
+
+
 def build_steady_snapshots(
     endpoints: int, *, count: int, change_seconds: int | None = None, neighbor_count: int | None = None
 ) -> Iterator[Json]:

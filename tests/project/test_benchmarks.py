@@ -132,16 +132,17 @@ def test_digests_without_java_show_marked_records_and_draw_a_plot(tmp_path: Path
     command = [sys.executable, "-m", "benchmarks.digests", "--members=10,20", f"--plot={tmp_path / 'plot.svg'}"]
     environment = os.environ | {"PATH": str(tmp_path)}
     output = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True).stdout
-    assert len(re.findall(r"Cassandra.*recorded .*→.*\| +- \|", output)) == 4
+    assert len(re.findall(r"Cassandra.*recorded .*→.*\| +- \|", output)) == 6
+    assert output.startswith("**A change every 60 s")
     assert re.search(r"(?s)IP bytes.*memberlist.*reaches all", output)
     assert "recorded" in (tmp_path / "plot.svg").read_text()
 
 
 def test_stored_digests_are_those_of_this_code() -> None:
     """Cassandra's recorded figures are comparable only as long as the snapshots stay the same."""
-    stored = load_stored_digests()
+    stored, scenarios = load_stored_digests(), [*digests.list_scenarios([60, 10]), *digests.MEMBERSHIP_SCENARIOS]
     for title in MODES:
-        for case in digests.measure_gossiper(digests.list_scenarios([60, 10]), 100, title):
+        for case in digests.measure_gossiper(scenarios, 100, title):
             assert case["bytes"] == stored[case["scenario"], 100, title]["bytes"]
 
 
@@ -149,7 +150,7 @@ def test_stored_digests_are_those_of_this_code() -> None:
     ("title", "variant"), [(MONITORS, "monitors, quiet key"), (HEARTBEATS, "heartbeats, quiet key")]
 )
 def test_model_of_steady_changes_agrees_with_complete_members(title: str, variant: str) -> None:
-    (modelled,) = digests.measure_gossiper(digests.list_scenarios([10])[1:2], 30, title)
+    (modelled,) = digests.measure_gossiper(digests.list_scenarios([10])[:1], 30, title)
     measured = run_virtual(steady_changes.measure(30, 10, variant))
     assert modelled["bytes"] == pytest.approx(measured["bytes"], rel=0.2)
     assert 1 < measured["median_seconds"] <= measured["max_seconds"] < 20
