@@ -23,7 +23,8 @@ from benchmarks import report
 from benchmarks.common import RESULTS, ROOT, Json, collect_environment, format_environment, log_progress
 
 #: The benchmarks that report only counts and virtual time, so they run concurrently. Other load affects only the trace
-#: that ``detector_quality`` records, and all of its detectors replay the same one.
+#: that ``detector_quality`` records, which all of its detectors replay, and slightly the packets that
+#: ``steady_changes`` counts.
 SIMULATED: Final = (
     "cold_start",
     "digests",

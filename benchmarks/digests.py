@@ -227,7 +227,7 @@ def format_stored_context() -> str:
         [
             "**Idle traffic of real processes, with all headers (recorded by `make bench ARGS=processes`)**",
             format_table([f"{processes['nodes']} members", "IP bytes per member and second"], rows),
-            "**Complete members under steady changes, in virtual time (recorded by `make bench ARGS=steady_changes`)**",
+            "**Complete members under steady changes (recorded by `make bench ARGS=steady_changes`)**",
             results["steady_changes"]["markdown"],
         ]
     )

@@ -146,14 +146,21 @@ def test_stored_digests_are_those_of_this_code() -> None:
             assert case["bytes"] == stored[case["scenario"], 100, title]["bytes"]
 
 
-@pytest.mark.parametrize(
-    ("title", "variant"), [(MONITORS, "monitors, quiet key"), (HEARTBEATS, "heartbeats, quiet key")]
-)
+@pytest.mark.parametrize(("title", "variant"), [(MONITORS, "monitors, LOAD"), (HEARTBEATS, "heartbeats, LOAD")])
 def test_model_of_steady_changes_agrees_with_complete_members(title: str, variant: str) -> None:
     (modelled,) = digests.measure_gossiper(digests.list_scenarios([10])[:1], 30, title)
     measured = run_virtual(steady_changes.measure(30, 10, variant))
     assert modelled["bytes"] == pytest.approx(measured["bytes"], rel=0.2)
     assert 1 < measured["median_seconds"] <= measured["max_seconds"] < 20
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+def test_ip_bytes_of_real_processes_grow_with_the_rate_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(steady_changes, "WARM_UP_SECONDS", 5)
+    monkeypatch.setattr(steady_changes, "MEASURED_SECONDS", 5)
+    frequent, rare = steady_changes.measure_processes(4, [1, 40])
+    assert frequent["ip_bytes"] > 1.5 * rare["ip_bytes"]
+    assert rare["ip_bytes"] >= 40 * rare["packets"] > 0, "the headers of IP and TCP"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")

@@ -5,12 +5,14 @@ gossiper uses plaintext.
 
 Whenever a member comes up or goes down, including this one, it prints a line with the Unix time, the observer, "up" or
 "down", and the member's endpoint. SIGUSR1 blocks the event loop in ``time.sleep``, and SIGUSR2 in a pure Python loop.
+SIGALRM makes a member of gossiper publish a new ``LOAD``.
 """
 
 import asyncio
 import importlib
 import logging
 import os
+import random
 import signal
 import sys
 import time
@@ -52,7 +54,12 @@ async def run_gossiper() -> None:
     wait_for_start()
     credentials = {"secret_file": SECRET_FILE} if SECRET_FILE else {"plaintext": True}
     config = library.GossipConfig(cluster_name="benchmark", listen=LISTEN, seeds=tuple(SEEDS), **credentials)
-    async with library.AsyncGossiper(config) as member:
+    async with library.AsyncGossiper(config) as member, asyncio.TaskGroup() as group:
+
+        def publish_load() -> None:
+            group.create_task(member.publish({"LOAD": f"{random.uniform(1e9, 9e11):.1f}"}))
+
+        asyncio.get_running_loop().add_signal_handler(signal.SIGALRM, publish_load)
         report("up", LISTEN)
         async for event in member.events():  # The first events describe the members that are already alive.
             if isinstance(event, library.EndpointAlive):
