@@ -121,6 +121,37 @@ def test_different_nodes_send_no_more_than_cassandra(members: int, title: str) -
     assert sent_bytes <= load_stored_digests()["All members differ", members, CASSANDRA.title]["bytes"]
 
 
+#: The most bytes before and after gzip that 1,000 members with monitors may take, by scenario.
+BYTES_MAX = {
+    "A change every 60 s": (2_300, 2_000),
+    "A change every 10 s": (5_000, 3_700),
+    "Idle": (80, 80),
+    "All members differ": (35_000, 22_000),
+    "A join": (160_000, 60_000),
+    "One member restarted": (10_000, 7_000),
+}
+
+
+@pytest.mark.parametrize(
+    "scenario", [*digests.list_scenarios([60, 10]), *digests.MEMBERSHIP_SCENARIOS], ids=lambda scenario: scenario.title
+)
+def test_thousand_members_stay_within_their_byte_budget(scenario: digests.Scenario) -> None:
+    (case,) = digests.measure_gossiper([scenario], 1000, MONITORS)
+    bytes_max, gzip_bytes_max = BYTES_MAX[scenario.title]
+    assert case["bytes"] <= bytes_max
+    assert case["gzip_bytes"] <= gzip_bytes_max
+
+
+@pytest.mark.parametrize("title", MODES)
+@pytest.mark.parametrize("members", [10, 100, 1000])
+def test_fixed_members_send_less_than_cassandra_before_and_after_gzip(members: int, title: str) -> None:
+    stored = load_stored_digests()
+    for case in digests.measure_gossiper(digests.list_scenarios([60, 10]), members, title):
+        cassandra = stored[case["scenario"], members, CASSANDRA.title]
+        assert case["bytes"] < cassandra["bytes"], case["scenario"]
+        assert case["gzip_bytes"] < cassandra["gzip_bytes"], case["scenario"]
+
+
 def test_joining_ten_thousand_members_takes_bytes_in_proportion(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(large_table, "IDLE_SECONDS", 1)
     small, large = (run_virtual(large_table._measure_cpu(endpoints)) for endpoints in (1000, 10_000))
@@ -152,6 +183,14 @@ def test_model_of_steady_changes_agrees_with_complete_members(title: str, varian
     measured = run_virtual(steady_changes.measure(30, 10, variant))
     assert modelled["bytes"] == pytest.approx(measured["bytes"], rel=0.2)
     assert 1 < measured["median_seconds"] <= measured["max_seconds"] < 20
+
+
+def test_first_pushes_of_a_busy_key_do_not_count_as_steady_traffic() -> None:
+    load, ordinary = (
+        run_virtual(steady_changes.measure(14, 10, variant)) for variant in ("monitors, LOAD", "monitors, ordinary key")
+    )
+    assert ordinary["bytes"] == pytest.approx(load["bytes"], rel=0.2)
+    assert ordinary["median_seconds"] > 1
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
