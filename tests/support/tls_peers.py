@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from antientropy.repair.rpc.transport import CallError, GrpcPeerTransport
 from antientropy.v1 import repair_pb2
-from gossiper.core.model.messages import GossipDigestAck2, Heartbeat, Sender, WatchRequest
+from gossiper.core.model.messages import PROTOCOL_VERSION, GossipDigestAck2, Heartbeat, Sender, WatchRequest
 from gossiper.errors import TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
@@ -38,8 +38,8 @@ from peerkit.tls.settings import SecuritySettings, load_credentials
 DEADLINE_SECONDS = 20.0
 NODE_URI = "spiffe://shop/node/server"
 CALLER_URI = "spiffe://shop/node/caller"
-PUSH = GossipDigestAck2(Sender("shop", 2, "127.0.0.1:9", 1), ())
-WATCH = WatchRequest(Sender("shop", 2, "127.0.0.1:9", 1), 1, 5)
+PUSH = GossipDigestAck2(Sender("shop", PROTOCOL_VERSION, "127.0.0.1:9", 1), ())
+WATCH = WatchRequest(Sender("shop", PROTOCOL_VERSION, "127.0.0.1:9", 1), 1, 5)
 CALL_ERRORS = (KvStoreError, NodetoolError, CallError, TransportError)
 
 

@@ -23,7 +23,7 @@ from gossiper.core.model.effects import (
     RequestReceived,
     Send,
 )
-from gossiper.core.model.messages import Rumour, Sender
+from gossiper.core.model.messages import PROTOCOL_VERSION, Rumour, Sender
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import run
 from gossiper.wire import codec
@@ -73,7 +73,7 @@ def test_peer_cannot_push_a_lamport_clock_to_where_its_events_are_rejected() -> 
 def test_largest_events_fit_into_one_message_with_the_states() -> None:
     name, payload = "n" * limits.USER_EVENT_NAME_BYTES_MAX, b"p" * limits.USER_EVENT_PAYLOAD_BYTES_MAX
     events = (UserEvent(A, name, payload, 2**40, 2**60),) * limits.USER_EVENTS_PER_MESSAGE_MAX
-    data = codec.encode(Rumour(Sender("test", 2, A, 5), (), user_events=events))
+    data = codec.encode(Rumour(Sender("test", PROTOCOL_VERSION, A, 5), (), user_events=events))
     assert len(data) + limits.STATES_BYTES_MAX < limits.MESSAGE_BYTES_MAX
 
 
