@@ -158,6 +158,18 @@ def test_conflict_is_reported_on_any_page(mode: str, starts_with_digests: bool) 
         assert run_exchange(first, second, syn).conflicts == {owner}
 
 
+@pytest.mark.parametrize(
+    ("mode", "change"), [("monitors", {"verdict": 2}), ("heartbeats", {"heartbeat": HEARTBEAT + 1})]
+)
+def test_conflict_of_a_member_that_the_ack_mentions_is_reported_by_the_next_exchange(
+    mode: str, change: dict[str, Any]
+) -> None:
+    first, second = create_conflicting_pair(mode)
+    second.state.apply([build_state(B, value="second run", **change)], B)
+    run_exchange(first, second, first.digests.build_digest_syn())
+    assert run_exchange(first, second).conflicts == {B}
+
+
 @MODES
 def test_versions_show_a_later_version_of_a_stopped_member(mode: str) -> None:
     first, second = create_pair(mode)
