@@ -203,7 +203,7 @@ def test_exchange_removes_or_reports_every_difference(
     for (endpoint, case), side in itertools.product(table.items(), (0, 1)):
         own, other = case.rows[side], case.rows[1 - side]
         expected, actual = own if case.is_quarantined else merge(own, other), read_row(pair[side], endpoint)
-        if (mode, change, side) == ("heartbeats", "member", 0) and transcript.syns[-1].heartbeats and expected:
+        if (mode, change, side) == ("heartbeats", "member", 0) and endpoint not in transcript.listed and expected:
             assert actual is not None  # The ACK's heartbeats are in the order of a membership that no longer exists.
             expected = replace(expected, heartbeat=actual.heartbeat)
         assert hide_heartbeat(actual) == hide_heartbeat(expected), (endpoint, side)
