@@ -13,7 +13,16 @@ import pytest
 from certificates import Authority, open_raw_channel
 
 from gossiper import AsyncGossiper, ConfigError, GossipConfig, JoinError, LocalStateError
-from gossiper.core.model.messages import Heartbeat, Reply, Request, Sender, WatchRequest
+from gossiper.core.model.messages import (
+    PROTOCOL_VERSION,
+    EndpointState,
+    GossipDigestAck2,
+    Heartbeat,
+    Reply,
+    Request,
+    Sender,
+    WatchRequest,
+)
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
 from gossiper.v1 import gossip_pb2
@@ -80,7 +89,9 @@ async def send_echo(target: str, certificate: grpc.ChannelCredentials | None, se
     async with connect(target, certificate) as channel:
         echo: Any = channel.unary_unary("/gossiper.v1.GossipService/Echo")
         request = gossip_pb2.EchoRequest(
-            sender=gossip_pb2.Sender(cluster_name="shop", protocol_version=2, endpoint=sender, generation=generation)
+            sender=gossip_pb2.Sender(
+                cluster_name="shop", protocol_version=PROTOCOL_VERSION, endpoint=sender, generation=generation
+            )
         )
         try:
             await echo(request.SerializeToString(), timeout=DEADLINE_SECONDS)
@@ -124,7 +135,7 @@ async def test_heartbeat_stream_requires_a_node_certificate(authority: Authority
 
     server = GrpcTransport("127.0.0.1:0", metrics=GossipMetrics(), tls=CertificateTls(authority.issue("a")))
     endpoint = await server.start(handler)
-    data = codec.encode(WatchRequest(Sender("shop", 2, "127.0.0.1:9", 1), 1, 1))
+    data = codec.encode(WatchRequest(Sender("shop", PROTOCOL_VERSION, "127.0.0.1:9", 1), 1, 1))
 
     async def read_first_heartbeat(tls: Path | None) -> str:
         async with connect(endpoint, None if tls is None else make_credentials(tls)) as channel:
@@ -174,15 +185,11 @@ async def test_endpoints_outside_allowed_networks_are_ignored() -> None:
     """By default, a member on a loopback address accepts only other loopback endpoints."""
     for allowed, is_known in ((), False), (("127.0.0.0/8", "10.0.0.0/8"), True):
         async with AsyncGossiper(make_config(None, allowed_networks=allowed)) as a:
-            sender = gossip_pb2.Sender(cluster_name="shop", protocol_version=2, endpoint="127.0.0.1:9", generation=1)
-            now = a.generation
-            state = gossip_pb2.EndpointState(
-                endpoint="10.0.0.9:7000", generation=now, interval_ms=100, heartbeat_offset=1
-            )
+            sender = Sender("shop", PROTOCOL_VERSION, "127.0.0.1:9", 1)
+            state = EndpointState("10.0.0.9:7000", a.generation, 100, 1, 0, 0)
             async with open_raw_channel(a.endpoint, a.credentials) as channel:
                 push: Any = channel.unary_unary("/gossiper.v1.GossipService/Deliver")
-                ack2 = gossip_pb2.GossipDigestAck2(sender=sender, states=[state])
-                await push(ack2.SerializeToString(), timeout=DEADLINE_SECONDS)
+                await push(codec.encode(GossipDigestAck2(sender, (state,))), timeout=DEADLINE_SECONDS)
             assert (a.member("10.0.0.9:7000") is not None) == is_known
             assert a.metrics.value("gossiper_refused_entries_total", reason="not_allowed") == (not is_known)
 

@@ -30,7 +30,9 @@ from antientropy.repair.rpc.codec import hash_replicas
 from antientropy.sharded.ring import DIGEST_KEY
 from antientropy.v1 import admin_pb2 as repair_admin
 from antientropy.v1 import repair_pb2
+from gossiper.core.model.messages import PROTOCOL_VERSION, EndpointState, GossipDigestAck2, Sender, VersionedValue
 from gossiper.v1 import admin_pb2, gossip_pb2
+from gossiper.wire import codec
 from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreNode
 from gossiper_tools.kvstore.v1 import kvstore_pb2
 from peerkit.rpc.channels import new_server
@@ -226,16 +228,14 @@ def build_valid_values(node: KvStoreNode) -> dict[str, list[Any]]:
     return {
         **dict.fromkeys(("endpoint", "observers", "owner", "coordinator", "target", "endpoints"), endpoints),
         "cluster_name": ["test"],
-        "protocol_version": [2],
+        "protocol_version": [PROTOCOL_VERSION],
         "version_min": [0],
         "version_max": [0],
         "verdict": [0, 1, 2],
         "count": [1, 15],
         "keyspace": ["kv"],
-        "interval_ms": [100, 1000],
         "generation": generations,
         "heartbeat": [1, 5, 100],
-        "heartbeat_offset": [1, 5, 100],
         **{name: [5, 6] for name in ("session", "repair")},
         **{name: [0] for name in ("first_token", "tokens_after", "row_count")},
         **{name: [b"", b"\0\0\0\1"] for name in ("repaired_version", "purge_version")},
@@ -305,16 +305,15 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
 async def test_fabricated_members_do_not_count_toward_the_quorum_of_a_write(tmp_path: Path) -> None:
     async with InProcessNodes(tmp_path) as nodes:
         node = await nodes.start("1")
-        forged_message = gossip_pb2.GossipDigestAck2(sender=gossip_pb2.Sender(cluster_name="test", protocol_version=2))
-        forged_message.sender.endpoint = "127.0.0.1:9"
-        for port in (10, 11, 12):
-            state = forged_message.states.add(endpoint=f"127.0.0.1:{port}", interval_ms=1000, states_version_offset=16)
-            state.generation = node.gossiper.generation
-            state.values.add(key=DIGEST_KEY, version_offset=16, value="0" * 16)
-            state.values.add(key="STATUS", version_offset=16, value="NORMAL")
+        values = ((DIGEST_KEY, VersionedValue(16, "0" * 16)), ("STATUS", VersionedValue(16, "NORMAL")))
+        states = tuple(
+            EndpointState(f"127.0.0.1:{port}", node.gossiper.generation, 1000, 1, 0, 16, values)
+            for port in (10, 11, 12)
+        )
+        forged_message = GossipDigestAck2(Sender("test", PROTOCOL_VERSION, "127.0.0.1:9", 0), states)
         async with open_raw_channel(node.addresses.peers, node.gossiper.credentials) as channel:
             deliver = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].methods_by_name["Deliver"]
-            assert await call_method(channel, deliver, forged_message.SerializeToString()) is grpc.StatusCode.OK
+            assert await call_method(channel, deliver, codec.encode(forged_message)) is grpc.StatusCode.OK
         assert {member.endpoint for member in node.gossiper.members()} >= {"127.0.0.1:10", "127.0.0.1:12"}
         async with create_client(node) as client:
             assert await client.put(b"city", b"Paris") > 0
