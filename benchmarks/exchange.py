@@ -37,6 +37,8 @@ FOOTNOTE: Final = "† Not like with like: monitors do not gossip heartbeats, so
 def measure_gossiper(snapshot: Json, failure_detection: str) -> Json:
     """Return the bytes, the calls and the median CPU time with which the nodes of ``snapshot`` synchronize."""
     pair = EnginePair(snapshot, failure_detection)
+    pair.synchronize()  # The nodes of a running cluster have met before, so equal ones send only a checksum.
+    pair.load(snapshot)
     messages = pair.synchronize()
     assert pair.is_converged()
     gc.collect()

@@ -43,7 +43,10 @@ TARGETS: Final = {
         "gossiper/core/state/test_state_rules.py gossiper/core/state/test_verdicts.py",
     ),
     "table": ("gossiper/core/state/table.py", "gossiper/core/state/test_table.py"),
-    "digests": ("gossiper/core/exchange/digests.py", "gossiper/core/exchange/test_digest_rules.py"),
+    "digests": (
+        "gossiper/core/exchange/digests.py",
+        "gossiper/core/exchange/test_digest_rules.py gossiper/core/exchange/test_syn_forms.py",
+    ),
     "phi": ("gossiper/core/detection/phi.py", "gossiper/core/detection/test_phi.py gossiper/test_detector.py"),
     "monitors": ("gossiper/core/detection/monitors.py", LIVENESS_TESTS),
     "investigator": ("gossiper/core/detection/investigator.py", LIVENESS_TESTS),

@@ -9,7 +9,8 @@ These rules apply to every message:
  * `generation` is the Unix time in seconds at which an incarnation of an endpoint started. `heartbeat` is the number
    of gossip intervals ("ticks") since then. The version of a value is `tick * 16 + counter`.
  * A *short version* is relative to a tick T that both sides know. A number n >= 0 stands for the version
-   (T - n) * 16, and n < 0 for the version -1 - n. Recent versions and those from a member's start take one byte.
+   (T - n) * 16, and n < 0 for the version -1 - n. A sender may use either. The first version of a recent tick takes
+   one byte, and so do the versions from a member's start.
  * `verdict` counts how often the members have admitted or convicted a generation. It is 0 until a member has reached
    the endpoint, odd while the endpoint is admitted, and even after a conviction. The higher count wins.
  * `receiver` is the host id of the intended receiver. Any other node at that address rejects the message. If it is

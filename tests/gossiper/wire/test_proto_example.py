@@ -74,14 +74,17 @@ def hash_endpoint(entry: Entry, *numbers: int) -> int:
     return xxh3_64_intdigest(struct.pack(f"<{len(numbers)}Q", *numbers) + entry.endpoint.encode())
 
 
-def compute_checksum(entry: Entry) -> int:
-    values_checksum = xxh32_intdigest(f"LOAD {entry.load}".encode())
-    # The digest of an endpoint with an odd verdict has the heartbeat 0.
-    return hash_endpoint(entry, entry.generation, entry.version, ADMITTED, 0, values_checksum)
+def compute_states_checksum(entry: Entry) -> int:
+    return hash_endpoint(entry, entry.generation, entry.version, xxh32_intdigest(f"LOAD {entry.load}".encode()))
 
 
 def compute_membership_checksum(entry: Entry) -> int:
+    # The digest of an endpoint with an odd verdict has the heartbeat 0.
     return hash_endpoint(entry, entry.generation, INTERVAL_MS, ADMITTED, 0)
+
+
+def compute_checksum(entry: Entry) -> int:
+    return compute_states_checksum(entry) ^ compute_membership_checksum(entry)
 
 
 def expand(short_version: int, tick: int) -> int:
@@ -93,7 +96,7 @@ def test_checksums_follow_from_the_comments() -> None:
     assert syn.checksum == reduce(xor, map(compute_checksum, a)) != reduce(xor, map(compute_checksum, b))
     for table in a, b:
         assert syn.membership_checksum == reduce(xor, map(compute_membership_checksum, table))
-    assert ack.rest_checksum == compute_checksum(b[2]) == compute_checksum(a[2])
+    assert ack.rest_checksum == compute_states_checksum(b[2]) == compute_states_checksum(a[2])
 
 
 def test_versions_follow_from_the_comments() -> None:

@@ -70,6 +70,14 @@ def test_key_that_is_becoming_busy_does_not_delay_others() -> None:
             assert is_pushed(cluster, B, f"key{number}")
 
 
+def test_key_that_all_members_change_at_the_same_moment_does_not_delay_others() -> None:
+    cluster = make_monitored_cluster(50)
+    for endpoint in cluster.engines:
+        cluster.dispatch(endpoint, Publish({"load": "1"}, 0))
+    cluster.advance_time(0.25)
+    assert is_pushed(cluster, A, "version")
+
+
 def test_key_that_changes_once_a_second_is_pushed_and_does_not_delay_others() -> None:
     cluster = make_monitored_cluster(8)
     for number in range(60):

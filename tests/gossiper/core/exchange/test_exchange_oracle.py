@@ -78,13 +78,6 @@ def is_conflict(sent: Row | None, own: Row | None) -> bool:
     return own.status == SHUTDOWN and sent.version > own.version
 
 
-def is_mentioned(sent: Row | None, own: Row | None) -> bool:
-    """Return True if an ACK may mention a member of equal versions, whose values then wait for the next exchange."""
-    assert sent is not None
-    assert own is not None
-    return sent.version == own.version and (sent.verdict != own.verdict or sent.heartbeat < own.heartbeat)
-
-
 def is_ordinary(case: Case) -> bool:
     """Return True if the case gives no reason to compare the checksums of values."""
     return not (case.is_quarantined or is_conflict(*case.rows))
@@ -186,7 +179,8 @@ def test_exchange_removes_or_reports_every_difference(
     mode: str, data: st.DataObject, form: SynForm, page_size: int, skew_seconds: float, change: str
 ) -> None:
     table = draw_cases(data, mode)
-    initiator, responder = pair = create_engines(mode, table)
+    pair = create_engines(mode, table)
+    initiator = pair[0]
     data.draw(st.sampled_from(pair)).state.table.now = Now(START.monotonic, START.wall + skew_seconds)
     numbers = itertools.count(11)
 
@@ -211,7 +205,5 @@ def test_exchange_removes_or_reports_every_difference(
     conflicts = {endpoint for endpoint, case in table.items() if is_conflict(*case.rows)}
     if all(is_ordinary(case) for case in table.values()):
         assert not any(digest.values_checksum for syn in transcript.syns for digest in syn.digests or ())
-    if conflicts and all(is_mentioned(*table[endpoint].rows) for endpoint in conflicts):
-        transcript = run_exchange(initiator, responder)
     assert transcript.conflicts <= conflicts
     assert bool(transcript.conflicts) == bool(conflicts), "one SYN reports one of its conflicts"
