@@ -88,7 +88,7 @@ def test_scans_of_gunicorn_workers_are_counted() -> None:
 def test_exchange_counts_every_round_trip_in_both_modes() -> None:
     cases = run_benchmark("exchange", "--endpoints=10", "--rounds=1", "--without-peers")["cases"]
     for mode in MODES:
-        assert [case["calls"] for case in cases if case["peer"] == mode] == [1, 1, 3, 3]
+        assert [case["calls"] for case in cases if case["peer"] == mode] == [1, 1, 2, 2]
     assert min(case["cpu_us"] for case in cases) > 0
 
 
@@ -101,7 +101,9 @@ def test_exchange_counts_every_round_trip_in_both_modes() -> None:
     ],
 )
 def test_exchange_of_a_thousand_members_stays_small(mode: str, difference: Difference, bytes_max: int) -> None:
-    pair = EnginePair(build_snapshot(1000, difference), mode)
+    pair = EnginePair(build_snapshot(1000, Difference.NONE), mode)
+    pair.synchronize()  # The nodes of a running cluster have met before.
+    pair.load(build_snapshot(1000, difference))
     assert pair.is_converged() == (difference is Difference.NONE)
     assert sum(map(len, pair.synchronize())) <= bytes_max
     assert pair.is_converged()

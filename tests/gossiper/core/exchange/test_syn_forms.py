@@ -128,7 +128,7 @@ def test_node_that_is_joining_starts_with_digests() -> None:
     assert syns[0].form is DIGESTS
 
 
-# -- rule 1: a short form hides no difference -------------------------------------------------------------------------
+# -- rule 1: no form hides a difference -------------------------------------------------------------------------------
 
 
 @MODES
@@ -161,13 +161,10 @@ def test_conflict_is_reported_on_any_page(mode: str, starts_with_digests: bool) 
 @pytest.mark.parametrize(
     ("mode", "change"), [("monitors", {"verdict": 2}), ("heartbeats", {"heartbeat": HEARTBEAT + 1})]
 )
-def test_conflict_of_a_member_that_the_ack_mentions_is_reported_by_the_next_exchange(
-    mode: str, change: dict[str, Any]
-) -> None:
+def test_conflict_of_a_member_whose_verdict_or_heartbeat_differs_is_reported(mode: str, change: dict[str, Any]) -> None:
     first, second = create_conflicting_pair(mode)
     second.state.apply([build_state(B, value="second run", **change)], B)
-    run_exchange(first, second, first.digests.build_digest_syn())
-    assert run_exchange(first, second).conflicts == {B}
+    assert run_exchange(first, second, first.digests.build_digest_syn()).conflicts == {B}
 
 
 @MODES
