@@ -250,3 +250,6 @@ async def _replace_nodes_from_the_future(world: World) -> None:
             machine.move()
             for other in world.machines:
                 other.settings["seeds"] = (*other.settings["seeds"], *(peer.endpoint for peer in world.machines))
+                # A node that has not joined knows only its old seeds, so the operator restarts it with the new ones.
+                if not other.is_idle and (other.member is None or not other.member.has_joined):
+                    await other.crash()
