@@ -250,6 +250,7 @@ async def _replace_nodes_from_the_future(world: World) -> None:
             machine.move()
             for other in world.machines:
                 other.settings["seeds"] = (*other.settings["seeds"], *(peer.endpoint for peer in world.machines))
-                # A node that has not joined knows only its old seeds, so the operator restarts it with the new ones.
-                if not other.is_idle and (other.member is None or not other.member.has_joined):
+                # A node without a live peer calls only its old seeds, so the operator restarts it with the new ones.
+                views = [] if other.member is None else other.member.members()
+                if not other.is_idle and not any(view.alive and view.endpoint != other.endpoint for view in views):
                     await other.crash()

@@ -36,7 +36,7 @@ GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203
 #: The last seed once made a coordinator finish its decommission during a request.
 STORE_SEEDS = (*range(8), 8910036)
 #: The first of these seeds recycles members, and the others inject faults.
-#: In 881045, the only seed is replaced while another node is starting.
+#: In 881045, the only seed is replaced while another node knows no peer.
 LEADER_SEEDS = (0, 18, 129, 925, 881045)
 #: One seed per family. In the others, a leader meets another one, loses its majority, stops as a candidate starts,
 #: or crashes repeatedly.
