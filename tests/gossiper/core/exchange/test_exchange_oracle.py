@@ -32,7 +32,7 @@ SHUTDOWN, LEFT = "shutdown,true", f"LEFT,{START.wall_ms + 86_400_000}"
 
 @dataclass(frozen=True)
 class Row:
-    """What one node knows about one member."""
+    """The state of one member, as one node knows it."""
 
     generation: int
     interval_ms: int
