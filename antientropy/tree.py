@@ -71,7 +71,7 @@ class MerkleTree(Generic[Key]):
         """
         level = min(self._tree.depth, other._tree.depth)
         nodes = np.flatnonzero(self._tree.node_hashes(level) != other._tree.node_hashes(level))
-        return ranges_for_nodes(LEVEL_BITS * level, nodes, TokenRange.full())
+        return ranges_for_nodes(LEVEL_BITS * level, nodes)
 
     def keys_in(self, ranges: Iterable[TokenRange]) -> list[Key]:
         """List this tree's keys in the given ranges.

@@ -24,7 +24,7 @@ import pytest
 from antientropy.core.merkle import HashTree
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import SketchBank
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import ALL_TOKENS
 from benchmarks.common import ROOT, Json, create_parser, format_table, print_result
 from benchmarks.engines import EnginePair
 from benchmarks.states import Difference, build_snapshot
@@ -96,7 +96,7 @@ def test_update_both(benchmark: Any, rows: RowDigests) -> None:
 
 def test_copy_both(benchmark: Any, rows: RowDigests) -> None:
     tree, sketches = HashTree.build(rows), SketchBank.build(rows, 1)
-    benchmark(lambda: (tree.copy(), sketches.copy_range(TokenRange.full())))
+    benchmark(lambda: (tree.copy(), sketches.copy_tokens(ALL_TOKENS)))
 
 
 def measure(pytest_arguments: list[str]) -> list[Json]:

@@ -15,7 +15,16 @@ import numpy as np
 from antientropy.core.merkle import HashTree
 from antientropy.core.rows import Changes, RowDigests
 from antientropy.core.sketch import PRECOMPUTED_SYMBOLS, Indices, SketchBank, Symbols, compute_symbols, expand_spans
-from antientropy.core.tokens import BUCKET_LEVEL, TOKEN_MAX, TokenRange, find_edges, nodes_for_tokens, ranges_for_nodes
+from antientropy.core.tokens import (
+    ALL_TOKENS,
+    BUCKET_LEVEL,
+    TOKEN_MAX,
+    TokenRange,
+    TokenSet,
+    clip_ranges,
+    nodes_for_tokens,
+    ranges_for_nodes,
+)
 from antientropy.limits import ROWS_LISTED_PER_REPLY_MAX
 
 
@@ -55,22 +64,22 @@ class Index:
         self.tree.apply_changes(rows.tokens, rows.digests, np.ones(len(rows), np.int8))
         self.bank.apply_changes(rows.tokens, rows.versions, None)
 
-    def edges(self, token_range: TokenRange) -> list[TokenRange]:
-        """Return the parts at either end of `token_range` that only partially cover a leaf or a bucket."""
-        return find_edges(token_range, min(self.depth, BUCKET_LEVEL))
+    def find_edges(self, tokens: TokenSet) -> list[TokenRange]:
+        """Return the parts of `tokens` that only partially cover a leaf or a bucket."""
+        return tokens.find_edges(min(self.depth, BUCKET_LEVEL))
 
-    def copy_range(self, token_range: TokenRange) -> Index:
-        """Return a copy of the nodes that overlap a range. The caller must then call :meth:`trim` on the copy."""
-        return Index(self.tree.copy_range(token_range), self.bank.copy_range(token_range))
+    def copy_tokens(self, tokens: TokenSet) -> Index:
+        """Return a copy of the nodes that overlap `tokens`. The caller must then call :meth:`trim` on the copy."""
+        return Index(self.tree.copy_tokens(tokens), self.bank.copy_tokens(tokens))
 
-    def trim(self, token_range: TokenRange, edge_rows: RowDigests) -> None:
-        """Remove the rows outside `token_range` from the result of :meth:`copy_range`, in place.
+    def trim(self, tokens: TokenSet, edge_rows: RowDigests) -> None:
+        """Remove the rows outside `tokens` from the result of :meth:`copy_tokens`, in place.
 
-        `edge_rows` must contain all rows in the :meth:`edges` of the range.
+        `edge_rows` must contain all rows in the result of :meth:`find_edges`.
         """
-        if not token_range.is_full:
-            self.tree.trim(token_range, _filter_rows(edge_rows, self.tree.edges(token_range)))
-            self.bank.trim(token_range, _filter_rows(edge_rows, self.bank.edges(token_range)))
+        if tokens != ALL_TOKENS:
+            self.tree.trim(tokens, _filter_rows(edge_rows, tokens.find_edges(self.depth)))
+            self.bank.trim(tokens, _filter_rows(edge_rows, tokens.find_edges(BUCKET_LEVEL)))
 
     def equals(self, other: Index) -> bool:
         """Return True if `other` has the same epoch, tree nodes and symbols."""
@@ -86,25 +95,25 @@ def _filter_rows(rows: RowDigests, ranges: list[TokenRange]) -> RowDigests:
 
 
 class SearchSnapshot(Protocol):
-    """A point-in-time view of the hash tree, sketches and rows of a range, used to search for differences."""
+    """A point-in-time view of the hash tree, sketches and rows of a token set, used to search for differences."""
 
     @property
     def tree(self) -> HashTree:
-        """The hash tree, restricted to the rows in the range."""
+        """The hash tree, restricted to the rows in the set."""
         ...
 
     @property
     def sketch(self) -> SketchBank:
-        """The sketches, restricted to the rows in the range."""
+        """The sketches, restricted to the rows in the set."""
         ...
 
     @property
-    def token_range(self) -> TokenRange:
-        """The range that the snapshot covers."""
+    def tokens(self) -> TokenSet:
+        """The tokens that the snapshot covers."""
         ...
 
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
-        """Yield the digests of the rows in `ranges` in token order. The ranges must be ascending and disjoint."""
+        """Yield the digests of the set's rows in the ascending, disjoint `ranges`, in token order."""
         ...
 
 
@@ -123,8 +132,7 @@ def list_rows(snapshot: SearchSnapshot, bits: int, nodes: Indices, token: int) -
     listing is truncated. Use :func:`is_overflowing` to detect this.
     """
     rows_max = ROWS_LISTED_PER_REPLY_MAX
-    remaining_range = TokenRange(token, TOKEN_MAX).intersection(snapshot.token_range)
-    ranges = ranges_for_nodes(bits, nodes, remaining_range) if remaining_range is not None else []
+    ranges = clip_ranges(ranges_for_nodes(bits, nodes), TokenRange(token, TOKEN_MAX))
     parts: list[RowDigests] = []
     count = 0
     for part in snapshot.digests(ranges):
@@ -161,7 +169,7 @@ def node_symbols(snapshot: SearchSnapshot, bits: int, nodes: Indices, firsts: In
     if bool(needs_rows.any()):
         scanned_nodes = np.flatnonzero(needs_rows)
         cells = np.flatnonzero(needs_rows[spans])
-        for part in snapshot.digests(ranges_for_nodes(bits, nodes[scanned_nodes], snapshot.token_range)):
+        for part in snapshot.digests(ranges_for_nodes(bits, nodes[scanned_nodes])):
             groups = np.searchsorted(nodes[scanned_nodes], nodes_for_tokens(part.tokens, bits))
             computed_symbols = compute_symbols(
                 part.tokens,

@@ -12,6 +12,7 @@ leaves that span several rows. This tree is not rebuilt for a repair, and its le
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -20,7 +21,7 @@ from numpy.typing import NDArray
 
 from antientropy.core import hashing
 from antientropy.core.rows import RowDigests
-from antientropy.core.tokens import LEVEL_BITS, TokenRange, find_edges, node_span, nodes_for_tokens
+from antientropy.core.tokens import ALL_TOKENS, LEVEL_BITS, TokenSet, node_span, nodes_for_tokens
 from antientropy.limits import TREE_DEPTH_MAX
 
 FAN_OUT: Final = 16
@@ -50,6 +51,15 @@ EMPTY_ROOT: Final = Root(hashing.EMPTY_DIGEST, 0)
 def make_root(high: int, low: int, count: int) -> Root:
     """Create a root from the two 64-bit halves of its digest and a row count."""
     return Root(high.to_bytes(8, "big") + low.to_bytes(8, "big"), count)
+
+
+def combine_roots(roots: Iterable[Root]) -> Root:
+    """Return the root of the union of disjoint ranges, given the root of each."""
+    digest = count = 0
+    for root in roots:
+        digest ^= int.from_bytes(root.digest)
+        count += root.count
+    return Root(digest.to_bytes(hashing.DIGEST_BYTES), count)
 
 
 def choose_depth(row_count: int) -> int:
@@ -93,11 +103,13 @@ class Level:
             for left, right in ((self.high, other.high), (self.low, other.low), (self.counts, other.counts))
         )
 
-    def copy_range(self, where: slice) -> Level:
-        """Return a copy in which all nodes outside `where` are empty. Those nodes use no physical memory."""
+    def copy_spans(self, spans: Iterable[tuple[int, int]]) -> Level:
+        """Return a copy of the nodes in the inclusive `spans`. All others are empty and use no physical memory."""
         size = len(self.counts)
         level = Level(np.zeros(size, np.uint64), np.zeros(size, np.uint64), np.zeros(size, np.int64))
-        level.high[where], level.low[where], level.counts[where] = self.high[where], self.low[where], self.counts[where]
+        for first, last in spans:
+            for copy, column in ((level.high, self.high), (level.low, self.low), (level.counts, self.counts)):
+                copy[first : last + 1] = column[first : last + 1]
         return level
 
     def clear(self, where: slice) -> None:
@@ -218,48 +230,35 @@ class HashTree:
         """
         return self.levels[level].counts[indices]
 
-    def edges(self, token_range: TokenRange) -> list[TokenRange]:
-        """Find the parts of a range that only partially cover a leaf. :meth:`trim` needs their rows.
-
-        Args:
-            token_range: The token range whose ends are examined.
-
-        Returns:
-            At most two ranges, in ascending order.
-        """
-        return find_edges(token_range, self.depth)
-
-    def copy_range(self, token_range: TokenRange) -> HashTree:
-        """Copy the nodes that overlap a range.
+    def copy_tokens(self, tokens: TokenSet) -> HashTree:
+        """Copy the nodes that overlap a set of tokens.
 
         Partially covered nodes still include all of their rows, so call :meth:`trim` on the result. The two steps are
         separate because this one must run while writes are blocked, whereas trimming requires reading rows.
 
         Args:
-            token_range: The range to copy.
+            tokens: The tokens to copy.
 
         Returns:
             An independent tree in which all other nodes are empty and use no physical memory.
         """
-        if token_range.is_full:
+        if tokens == ALL_TOKENS:
             return self.copy()
-        levels = []
-        for level, tree_level in enumerate(self.levels):
-            first, last = node_span(token_range, level)
-            levels.append(tree_level.copy_range(slice(first, last + 1)))
+        levels = [
+            tree_level.copy_spans(node_span(part, level) for part in tokens.ranges)
+            for level, tree_level in enumerate(self.levels)
+        ]
         return HashTree(self.depth, levels, epoch=self.epoch)
 
-    def trim(self, token_range: TokenRange, edge_rows: RowDigests) -> None:
-        """Remove the rows outside a range from the result of :meth:`copy_range`, in place.
+    def trim(self, tokens: TokenSet, edge_rows: RowDigests) -> None:
+        """Remove the rows outside a set of tokens from the result of :meth:`copy_tokens`, in place.
 
         Args:
-            token_range: The range that was copied. It need not be aligned to leaves.
-            edge_rows: All rows in the :meth:`edges` of the range. Partially covered leaves are recomputed from them.
+            tokens: The tokens that were copied. They need not be aligned to leaves.
+            edge_rows: The rows of `tokens` in all partially covered leaves, which are recomputed from them.
         """
-        if token_range.is_full:
-            return
         leaves = self.levels[self.depth]
-        for part in self.edges(token_range):
+        for part in tokens.find_edges(self.depth):
             leaf = node_span(part, self.depth)[0]
             leaves.clear(slice(leaf, leaf + 1))
         mixed_digests = hashing.epoch_digests(edge_rows.digests, self.epoch)
@@ -267,7 +266,7 @@ class HashTree:
         np.bitwise_xor.at(leaves.high, nodes, mixed_digests[:, 0])
         np.bitwise_xor.at(leaves.low, nodes, mixed_digests[:, 1])
         np.add.at(leaves.counts, nodes, 1)
-        _recompute_ancestors(self.levels, node_span(token_range, self.depth))
+        _recompute_ancestors(self.levels, [leaf for part in tokens.ranges for leaf in node_span(part, self.depth)])
 
     def equals(self, other: HashTree) -> bool:
         """Compare all nodes of two trees, down to the leaves of the shallower one.
@@ -302,8 +301,8 @@ class HashTree:
         )
 
 
-def _recompute_ancestors(levels: list[Level], leaves: tuple[int, int]) -> None:
-    """Recompute the ancestors of the two given leaves, bottom-up. All other nodes must already be correct."""
+def _recompute_ancestors(levels: list[Level], leaves: Sequence[int]) -> None:
+    """Recompute the ancestors of the given leaves, bottom-up. All other nodes must already be correct."""
     depth = len(levels) - 1
     for level in range(depth - 1, -1, -1):
         child_level, tree_level = levels[level + 1], levels[level]

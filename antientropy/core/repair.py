@@ -1,4 +1,4 @@
-"""The state machine that drives a repair session until all replicas of a range are equal.
+"""The state machine that drives a repair session until all replicas of its tokens are equal.
 
 It has no I/O and no clock. This node is replica 0, and its peers are replicas 1, 2 and so on.
 :class:`~antientropy.repair.coordinator.session.RepairSession` calls :meth:`SessionStateMachine.next_step`, executes
@@ -47,7 +47,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -55,7 +55,7 @@ from numpy.typing import NDArray
 from antientropy import limits
 from antientropy.core.modes import RepairMode
 from antientropy.core.sync_plan import Difference, RepairPlan, plan_repair
-from antientropy.core.tokens import TOKEN_MAX, TokenRange
+from antientropy.core.tokens import TOKEN_MAX, TokenRange, TokenSet
 
 #: The number of times that a peer may be retried in one session before it is marked as failed.
 PEER_RETRIES_MAX: Final = 3
@@ -112,7 +112,7 @@ class Finish:
     complete: bool = True
     """True if every participant has, for every key, a row at least as new as any participant had at the start.
 
-    In a preview, it means that the whole range was searched and that no row would be skipped.
+    In a preview, it means that all tokens were searched and that no row would be skipped.
     """
     resume_at: int | None = None
     """The token from which another session must continue, if this one is complete only for the tokens before it."""
@@ -138,6 +138,15 @@ class DiffResult:
     """Whether the roots differ although all rows are equal."""
 
 
+class DifferenceCount(NamedTuple):
+    """The number of differing rows in one range."""
+
+    rows: int = 0
+    """The rows that had to be streamed, or that a preview would stream."""
+    conflicts: int = 0
+    """Those of them for which two replicas had the same version but different content."""
+
+
 @dataclass(slots=True)
 class _PeerState:
     """The state of one peer within a session."""
@@ -154,10 +163,10 @@ class _PeerState:
 
 @dataclass(slots=True)
 class SessionStateMachine:
-    """A state machine that chooses the steps needed to make all replicas of one range equal.
+    """A state machine that chooses the steps needed to make all replicas of a token set equal.
 
     Args:
-        token_range: The range to repair.
+        tokens: The tokens to repair.
         peers: The endpoints of the peers, which are replicas 1, 2 and so on in a plan.
         mode: The repair mode.
         version_at: A function that converts a Unix time to a version. If None, no row is considered to be in flight.
@@ -165,16 +174,14 @@ class SessionStateMachine:
         send_only: The peers, or ``LOCAL``, that receive no rows.
     """
 
-    token_range: TokenRange
+    tokens: TokenSet
     peers: Sequence[str]
     mode: RepairMode = RepairMode.REPAIR
     version_at: Callable[[float], int] | None = None
     broken_links: Collection[tuple[str, str]] = ()
     send_only: Collection[str] = ()
-    rows_differing: int = 0
-    """The number of rows that had to be streamed, or that a preview would stream."""
-    rows_conflicting: int = 0
-    """The number of differing rows for which two replicas had the same version but different content."""
+    differences: dict[TokenRange, DifferenceCount] = field(init=False)
+    """The number of differing rows in each of the ranges."""
 
     _states: dict[str, _PeerState] = field(init=False)
     _compared_at: float = math.inf
@@ -203,6 +210,7 @@ class SessionStateMachine:
 
     def __post_init__(self) -> None:
         self._states = {endpoint: _PeerState() for endpoint in self.peers}
+        self.differences = dict.fromkeys(self.tokens.ranges, DifferenceCount())
         self._needs_digests = self.mode is RepairMode.PREVIEW
 
     @property
@@ -245,7 +253,7 @@ class SessionStateMachine:
         if not all_delivered:
             self._clear_streamed()
         if self._last_stream is not None:
-            if self._last_stream.complete_to >= self.token_range.last:
+            if self._last_stream.complete_to >= self.tokens.span.last:
                 self._needs_digests = True
             self._owed_tokens = np.setdiff1d(self._owed_tokens, self._last_stream.plan.colliding_tokens)
 
@@ -334,7 +342,7 @@ class SessionStateMachine:
         if self.mode is RepairMode.PREVIEW:
             return self._finish_preview(plan, in_flight, complete_to)
         # Rows that are left in place could fill every later pass, and keep the search from reaching the other tokens.
-        if complete_to < self.token_range.last:
+        if complete_to < self.tokens.span.last:
             in_flight[:] = False
         peers_without_digests = tuple(endpoint for endpoint, diff in diffs_by_peer.items() if not diff.with_digests)
         if not peers_without_digests:
@@ -369,7 +377,7 @@ class SessionStateMachine:
         is_deferred = in_flight & ~is_owed if self._has_waited else in_flight
         due_plan = plan.select(~is_deferred)
         self._note_differing_peers(due_plan)
-        is_covered = self._baseline_to >= self.token_range.last
+        is_covered = self._baseline_to >= self.tokens.span.last
         has_work = (
             not is_covered
             or bool((self._owed_tokens > np.uint64(complete_to)).any())
@@ -385,10 +393,10 @@ class SessionStateMachine:
 
     def _find_resume_token(self, complete_to: int) -> int | None:
         # The rows that a send-only replica lacks differ for good. Once they fill a pass, no search gets beyond them.
-        if not self.send_only or self._skipped_tokens or complete_to >= self.token_range.last:
+        if not self.send_only or self._skipped_tokens or complete_to >= self.tokens.span.last:
             return None
         token = int(self._owed_tokens[0]) if len(self._owed_tokens) else self._baseline_to + 1
-        return token if self.token_range.first < token <= self.token_range.last else None
+        return token if self.tokens.span.first < token <= self.tokens.span.last else None
 
     def _finish_preview(self, plan: RepairPlan, in_flight: NDArray[np.bool_], complete_to: int) -> Step:
         """Report the rows that a repair would stream, after waiting once for those that may be in flight."""
@@ -398,7 +406,7 @@ class SessionStateMachine:
         due_plan = plan.select(~in_flight | np.isin(plan.tokens, self._owed_tokens))
         self._note_differing_peers(due_plan)
         self._count_rows(due_plan)
-        return Finish(due_plan, complete=complete_to >= self.token_range.last and not self._skipped_tokens)
+        return Finish(due_plan, complete=complete_to >= self.tokens.span.last and not self._skipped_tokens)
 
     def _wait(self) -> Wait:
         self._has_waited = True
@@ -445,7 +453,7 @@ class SessionStateMachine:
 
     def _start_streaming(self, plan: RepairPlan, complete_to: int) -> Stream:
         # When the difference spans several passes, only the passes that make no progress count toward the limit.
-        if complete_to >= self.token_range.last or complete_to <= self._previous_complete_to:
+        if complete_to >= self.tokens.span.last or complete_to <= self._previous_complete_to:
             self._passes += 1
         self._previous_complete_to = complete_to
         self._count_rows(plan)
@@ -460,8 +468,12 @@ class SessionStateMachine:
     def _count_rows(self, plan: RepairPlan) -> None:
         tokens = plan.transfer_tokens
         new_tokens = np.setdiff1d(tokens, self._counted_tokens, assume_unique=True)
-        self.rows_differing += len(new_tokens)
-        self.rows_conflicting += int(np.isin(plan.tokens[plan.conflicting], new_tokens).sum())
+        conflicting_tokens = np.intersect1d(plan.tokens[plan.conflicting], new_tokens, assume_unique=True)
+        for part, count in self.differences.items():
+            self.differences[part] = DifferenceCount(
+                count.rows + int(part.contains_each(new_tokens).sum()),
+                count.conflicts + int(part.contains_each(conflicting_tokens).sum()),
+            )
         self._counted_tokens = tokens
 
     def _find_contradictions(self, diffs_by_peer: dict[str, DiffResult]) -> dict[str, str]:

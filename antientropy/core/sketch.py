@@ -35,8 +35,8 @@ from antientropy.core.tokens import (
     BUCKET_LEVEL,
     BUCKETS,
     TokenRange,
+    TokenSet,
     bucket_of,
-    find_edges,
     node_span,
 )
 
@@ -355,11 +355,11 @@ class SketchBank:
             into=self._symbols,
         )
 
-    def copy_range(self, token_range: TokenRange) -> SketchBank:
-        """Return a copy in which the buckets that `token_range` does not overlap are empty."""
-        cells = _slice_buckets(token_range)
+    def copy_tokens(self, tokens: TokenSet) -> SketchBank:
+        """Return a copy in which the buckets that `tokens` does not overlap are empty."""
         symbols = Symbols.zero(BUCKETS * PRECOMPUTED_SYMBOLS)
-        symbols.put(cells, self._symbols.take(cells))
+        for cells in map(_slice_buckets, tokens.ranges):
+            symbols.put(cells, self._symbols.take(cells))
         return SketchBank(self.epoch, symbols)
 
     def symbols(self, bits: int, nodes: Indices, firsts: Indices, lasts: Indices) -> Symbols:
@@ -388,17 +388,12 @@ class SketchBank:
         symbols = self._symbols
         return Symbols(sum_buckets(symbols.tokens), sum_buckets(symbols.versions), sum_buckets(symbols.checksums))
 
-    @staticmethod
-    def edges(token_range: TokenRange) -> list[TokenRange]:
-        """Return the parts of a range that only partially cover a bucket. There are at most two."""
-        return find_edges(token_range, BUCKET_LEVEL)
+    def trim(self, tokens: TokenSet, edge_rows: RowDigests) -> None:
+        """Remove the rows outside `tokens` from the result of :meth:`copy_tokens`, in place.
 
-    def trim(self, token_range: TokenRange, edge_rows: RowDigests) -> None:
-        """Remove the rows outside `token_range` from the result of :meth:`copy_range`, in place.
-
-        `edge_rows` must be all rows in the :meth:`edges` of the range.
+        `edge_rows` must be the rows of `tokens` in all partially covered buckets.
         """
-        for edge in self.edges(token_range):
+        for edge in tokens.find_edges(BUCKET_LEVEL):
             self._symbols.put(_slice_buckets(edge), Symbols.zero(PRECOMPUTED_SYMBOLS))
         self.apply_changes(edge_rows.tokens, edge_rows.versions, None)
 

@@ -1,4 +1,4 @@
-"""Tokens, token ranges, and the mapping between tokens and tree nodes.
+"""Tokens, token ranges, sets of ranges, and the mapping between tokens and tree nodes.
 
 A token is ``xxh3_64(key)``, from 0 to 2**64 - 1. Ranges include both ends and never wrap around. Cassandra's ranges
 exclude their start and may wrap, so code that uses that form must convert it at the boundary.
@@ -6,8 +6,11 @@ exclude their start and may wrap, so code that uses that form must convert it at
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
+from itertools import pairwise
 from typing import Final
 
 import numpy as np
@@ -23,6 +26,9 @@ BUCKET_BITS: Final = LEVEL_BITS * BUCKET_LEVEL
 BUCKETS: Final = 1 << BUCKET_BITS
 #: The right shift that turns a token into the number of its bucket.
 BUCKET_SHIFT: Final = TOKEN_BITS - BUCKET_BITS
+
+Buckets = NDArray[np.bool_]
+"""A mask of buckets. Shape (256,)."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -106,6 +112,72 @@ class TokenRange:
         return f"{self.first:016x}-{self.last:016x}"
 
 
+@dataclass(frozen=True)
+class TokenSet:
+    """Token ranges with gaps between them. Sessions, leases and snapshots cover such a set.
+
+    It is not a :class:`TokenRange` and has no ``first`` or ``last``, so that no code can overlook the gaps.
+
+    Args:
+        ranges: At least one range, in ascending order. Only the start of the first and the end of the last may cut a
+            bucket, because a snapshot must read all rows of a bucket that is cut.
+
+    Raises:
+        ValueError: The ranges are not as described.
+    """
+
+    ranges: tuple[TokenRange, ...]
+
+    def __post_init__(self) -> None:
+        if not self.ranges:
+            raise ValueError("a token set needs at least one range")
+        for left, right in pairwise(self.ranges):
+            if left.last >= right.first or (left.last + 1) % (1 << BUCKET_SHIFT) or right.first % (1 << BUCKET_SHIFT):
+                raise ValueError(f"invalid token set: expected only whole buckets between {left} and {right}")
+
+    @classmethod
+    def of(cls, *ranges: TokenRange) -> TokenSet:
+        """Create a set from ascending ranges."""
+        return cls(ranges)
+
+    @property
+    def span(self) -> TokenRange:
+        """The range from the first token to the last, including the gaps."""
+        return TokenRange(self.ranges[0].first, self.ranges[-1].last)
+
+    @cached_property
+    def buckets(self) -> Buckets:
+        """A read-only mask of the buckets that the set overlaps."""
+        buckets: Buckets = np.logical_or.reduce([overlapping_buckets(part) for part in self.ranges])
+        buckets.setflags(write=False)
+        return buckets
+
+    def contains_each(self, tokens: NDArray[np.uint64]) -> NDArray[np.bool_]:
+        """Return a mask of the tokens that are in the set. Both arrays have shape (n,)."""
+        is_inside: NDArray[np.bool_] = self.span.contains_each(tokens) & self.buckets[bucket_of(tokens)]
+        return is_inside
+
+    def clip(self, ranges: Sequence[TokenRange]) -> list[TokenRange]:
+        """Return the parts of the ascending, disjoint `ranges` that are in the set."""
+        parts = []
+        for own in self.ranges:
+            start = bisect_left(ranges, own.first, key=lambda other: other.last)
+            stop = bisect_right(ranges, own.last, key=lambda other: other.first)
+            parts += clip_ranges(ranges[start:stop], own)
+        return parts
+
+    def find_edges(self, level: int) -> list[TokenRange]:
+        """Return the ascending parts of the set that only partially cover a node on `level`."""
+        return [edge for part in self.ranges for edge in find_edges(part, level)]
+
+    def __str__(self) -> str:
+        """Format the span as nodetool prints a range, with the number of ranges if there are several."""
+        return f"{self.span} ({len(self.ranges)} ranges)" if len(self.ranges) > 1 else str(self.span)
+
+
+ALL_TOKENS: Final = TokenSet.of(TokenRange.full())
+
+
 def node_range(level: int, index: int) -> TokenRange:
     """Return the token range of tree node `index` at `level`."""
     shift = TOKEN_BITS - LEVEL_BITS * level
@@ -145,22 +217,23 @@ def last_token(bits: int, node: int) -> int:
     return ((node + 1) << (TOKEN_BITS - bits)) - 1
 
 
-def overlapping_nodes(bits: int, token_range: TokenRange) -> NDArray[np.int64]:
-    """Return all nodes with a prefix of `bits` bits that overlap the range."""
-    shift = TOKEN_BITS - bits
-    return np.arange(token_range.first >> shift, (token_range.last >> shift) + 1)
+def overlapping_buckets(token_range: TokenRange) -> Buckets:
+    """Return a mask of the buckets that overlap the range."""
+    first, last = node_span(token_range, BUCKET_LEVEL)
+    overlaps = np.zeros(BUCKETS, np.bool_)
+    overlaps[first : last + 1] = True
+    return overlaps
 
 
-def ranges_for_nodes(bits: int, nodes: NDArray[np.int64], within: TokenRange) -> list[TokenRange]:
-    """Return the token ranges of ascending `nodes`, clipped to `within`. Adjacent nodes form a single range."""
+def ranges_for_nodes(bits: int, nodes: NDArray[np.int64]) -> list[TokenRange]:
+    """Return the token ranges of ascending `nodes`. Adjacent nodes form a single range."""
     if not len(nodes):
         return []
     shift = TOKEN_BITS - bits
     breaks = np.flatnonzero(np.diff(nodes) != 1)
     firsts = nodes[np.concatenate(([0], breaks + 1))].tolist()
     lasts = nodes[np.concatenate((breaks, [len(nodes) - 1]))].tolist()
-    spans = [TokenRange(first << shift, ((last + 1) << shift) - 1) for first, last in zip(firsts, lasts, strict=True)]
-    return [overlap for span in spans if (overlap := span.intersection(within)) is not None]
+    return [TokenRange(first << shift, ((last + 1) << shift) - 1) for first, last in zip(firsts, lasts, strict=True)]
 
 
 def clip_ranges(ranges: Sequence[TokenRange], within: TokenRange) -> list[TokenRange]:

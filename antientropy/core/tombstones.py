@@ -91,16 +91,16 @@ from antientropy.core.tokens import (
     BUCKET_LEVEL,
     BUCKET_SHIFT,
     BUCKETS,
+    Buckets,
     TokenRange,
     bucket_of,
     find_edges,
-    node_span,
+    overlapping_buckets,
 )
 
 Versions = NDArray[np.uint64]
 """An array with one version per bucket. Shape (256,)."""
-Buckets = NDArray[np.bool_]
-"""A mask that selects some of the buckets. Shape (256,)."""
+
 
 #: The metadata names of the watermarks. A store itself enforces the write fence and the purge watermarks.
 WRITE_FENCE_KEY: Final = "fence"
@@ -130,14 +130,6 @@ def zero_versions() -> Versions:
 def uniform_versions(version: int) -> Versions:
     """Return the same version for every bucket."""
     return np.full(BUCKETS, version, np.uint64)
-
-
-def overlapping_buckets(token_range: TokenRange) -> Buckets:
-    """Return a mask of the buckets that overlap the range."""
-    first, last = node_span(token_range, BUCKET_LEVEL)
-    overlaps = np.zeros(BUCKETS, np.bool_)
-    overlaps[first : last + 1] = True
-    return overlaps
 
 
 def whole_buckets(token_range: TokenRange) -> Buckets:

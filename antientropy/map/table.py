@@ -29,7 +29,7 @@ from google.protobuf.message import DecodeError
 from antientropy import limits
 from antientropy.core.diff.locator import LocateRequest, handle_request
 from antientropy.core.rows import Row, RowBatch
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import ALL_TOKENS
 from antientropy.errors import MapError, PeerMessageError
 from antientropy.map.file import MapFile
 from antientropy.repair.rpc import codec
@@ -201,7 +201,7 @@ class MapTable:
         """Apply and return the rows in a peer's ``chunks``, or raise ``PeerMessageError`` and apply none."""
         try:
             messages = [pb.RowColumns.FromString(chunk) for chunk in chunks]
-            rows = [row for message in messages for row in codec.decode_rows(message, TokenRange.full())]
+            rows = [row for message in messages for row in codec.decode_rows(message, ALL_TOKENS)]
             winners = self._apply(rows)
         except (DecodeError, TypeError, ValueError) as error:
             raise PeerMessageError(f"invalid row of a map: {error}") from error
@@ -274,7 +274,7 @@ class MapTable:
 
     def take_snapshot(self) -> ReplicaSnapshot:
         """Return a snapshot of the Merkle tree, which the caller must close."""
-        return self._replica.snapshot(TokenRange.full())
+        return self._replica.snapshot(ALL_TOKENS)
 
     def locate(self, data: bytes) -> bytes:
         """Return the reply to one step of a peer's descent of the Merkle tree."""
@@ -285,5 +285,5 @@ class MapTable:
     def fetch(self, tokens: bytes) -> bytes:
         """Return one chunk with the rows at the first of the encoded ``tokens``."""
         with closing(self.store.read()) as reader:
-            rows = reader.rows_at(codec.decode_tokens(tokens, TokenRange.full()).tolist())
+            rows = reader.rows_at(codec.decode_tokens(tokens, ALL_TOKENS).tolist())
             return next(_encode_chunks(rows), b"")

@@ -25,9 +25,8 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core import tombstones
 from antientropy.core.modes import RepairMode
-from antientropy.core.tokens import TokenRange, subtract
+from antientropy.core.tokens import TokenRange, overlapping_buckets, subtract
 from antientropy.errors import PeerMessageError
 from antientropy.limits import HISTORY_LINES_MAX, HISTORY_REPAIRS_MAX, REPAIRED_RANGES_MAX
 from antientropy.repair.membership import Membership, ReplicatedRange
@@ -245,7 +244,7 @@ def summarize_ranges(
                 keyspace=keyspace,
                 token_range=local_range.token_range,
                 repaired_at=None if oldest_entry is None else oldest_entry.repaired_at,
-                purged_version=int(purge_watermarks[tombstones.overlapping_buckets(local_range.token_range)].min()),
+                purged_version=int(purge_watermarks[overlapping_buckets(local_range.token_range)].min()),
                 differences_last=0 if oldest_entry is None else oldest_entry.differences,
                 not_asked=tuple(sorted(unreachable_peers.intersection(local_range.replicas))),
             )

@@ -25,7 +25,7 @@ from antientropy import limits
 from antientropy.config import RepairConfig
 from antientropy.core import tombstones
 from antientropy.core.hashing import next_epoch
-from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, node_range
+from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, Buckets, node_range, overlapping_buckets
 from antientropy.errors import StoreError
 from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX, PURGE_ROWS_PER_SLICE_MAX
 from antientropy.repair.membership import Membership
@@ -137,11 +137,11 @@ class Maintenance:
 
     # --- watermarks and tombstones ---
 
-    def _find_unused_buckets(self, keyspace: str) -> tombstones.Buckets:
+    def _find_unused_buckets(self, keyspace: str) -> Buckets:
         """Return a mask of the buckets of which this node holds no token, and on which no session is still working."""
         is_unused = ~tombstones.no_buckets()
         for local_range in self._membership.ranges(keyspace):
-            is_unused &= ~tombstones.overlapping_buckets(local_range.token_range)
+            is_unused &= ~overlapping_buckets(local_range.token_range)
         for bucket in np.flatnonzero(is_unused).tolist():
             is_unused[bucket] = not self._peer_service.is_leased(keyspace, node_range(BUCKET_LEVEL, bucket))
         return is_unused

@@ -28,7 +28,7 @@ import grpc.aio
 from antientropy import limits
 from antientropy.config import RepairConfig
 from antientropy.core.merkle import Root
-from antientropy.core.tokens import TOKEN_BITS, TokenRange
+from antientropy.core.tokens import ALL_TOKENS, TOKEN_BITS, TokenRange
 from antientropy.errors import (
     ConfigError,
     RepairRequestError,
@@ -264,7 +264,7 @@ class RepairService:
         root, tombstone_count, stored_bytes, tree_depth = Root(b"", 0), 0, 0, 0
         if not replica.is_scanned:
             await in_thread(self._maintenance_executor, replica.open)
-            root = await in_thread(self._executor, replica.root, TokenRange.full())
+            root = await in_thread(self._executor, replica.root, ALL_TOKENS)
             tombstone_count, stored_bytes, tree_depth = await in_thread(
                 self._executor, lambda: (store.tombstone_count, store.stored_bytes, replica.tree_depth)
             )

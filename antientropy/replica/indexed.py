@@ -29,7 +29,7 @@ from numpy.typing import NDArray
 
 from antientropy.core import hashing
 from antientropy.core.index import Index
-from antientropy.core.merkle import HashTree, Root, choose_depth, is_too_shallow
+from antientropy.core.merkle import HashTree, Root, choose_depth, combine_roots, is_too_shallow
 from antientropy.core.range_roots import LiveIndex, RootsQuery
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.sketch import SketchBank
@@ -40,7 +40,7 @@ from antientropy.core.tokens import (
     LEVEL_BITS,
     TOKEN_MAX,
     TokenRange,
-    clip_ranges,
+    TokenSet,
     node_range,
 )
 from antientropy.core.tombstones import find_expired, zero_versions
@@ -61,7 +61,7 @@ ThreadRunner = Callable[..., Awaitable[int]]
 
 
 class ReplicaSnapshot:
-    """A point-in-time view of the digests and the index of one token range, returned by :meth:`Replica.snapshot`.
+    """A point-in-time view of the digests and the index of a token set, returned by :meth:`Replica.snapshot`.
 
     Later writes do not affect a snapshot. It is thread-safe. Close it promptly, because it records those writes.
 
@@ -69,9 +69,9 @@ class ReplicaSnapshot:
         store: The store.
         reader: An open reader of the store. It is closed before the constructor returns.
         undo_log: A log that receives all changes since ``reader`` opened. The snapshot takes ownership of it.
-        index: A copy of the index that matches ``reader`` and covers at least ``token_range``. The snapshot takes
+        index: A copy of the index that matches ``reader`` and covers at least ``tokens``. The snapshot takes
             ownership of it.
-        token_range: The token range that the snapshot covers.
+        tokens: The tokens that the snapshot covers.
         purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are hidden, as
             if they had been purged.
 
@@ -85,22 +85,20 @@ class ReplicaSnapshot:
         reader: RowReader,
         undo_log: UndoLog,
         index: Index,
-        token_range: TokenRange,
+        tokens: TokenSet,
         *,
         purge_watermarks: NDArray[np.uint64] | None = None,
     ) -> None:
-        self.token_range: Final = token_range
+        self.tokens: Final = tokens
         self.purge_watermarks: Final = zero_versions() if purge_watermarks is None else purge_watermarks
         self.index: Final = index
         self._store = store
         self._undo_log = undo_log
         try:
-            edge_rows = RowDigests.concatenate([*reader.digests(index.edges(token_range))])
-            index.trim(token_range, edge_rows)
+            edge_rows = RowDigests.concatenate([*reader.digests(index.find_edges(tokens))])
+            index.trim(tokens, edge_rows)
             for part in reader.tombstones(int(self.purge_watermarks.max())):
-                expired_rows = part.take(
-                    find_expired(part, self.purge_watermarks) & token_range.contains_each(part.tokens)
-                )
+                expired_rows = part.take(find_expired(part, self.purge_watermarks) & tokens.contains_each(part.tokens))
                 index.apply_changes(Changes.from_removed(expired_rows))
         finally:
             reader.close()
@@ -137,7 +135,7 @@ class ReplicaSnapshot:
         """Read the digests of the snapshot's rows in the given ranges.
 
         Args:
-            ranges: Disjoint token ranges in ascending order. They are clipped to the snapshot's range.
+            ranges: Disjoint token ranges in ascending order. They are clipped to the snapshot's tokens.
 
         Yields:
             Non-empty chunks of digests in token order, without expired tombstones.
@@ -146,7 +144,7 @@ class ReplicaSnapshot:
             StoreClosedError: The snapshot or the store has been closed.
             StoreCorruptError: The store is damaged.
         """
-        for part in self._undo_log.read_digests(self._store, clip_ranges(ranges, self.token_range)):
+        for part in self._undo_log.read_digests(self._store, self.tokens.clip(ranges)):
             live_rows = part.take(~find_expired(part, self.purge_watermarks))
             if len(live_rows):
                 yield live_rows
@@ -381,20 +379,20 @@ class Replica:
         """The number of hash tree levels below the root."""
         return self._ensure_open().depth
 
-    def root(self, token_range: TokenRange, purge_watermarks: NDArray[np.uint64] | None = None) -> Root:
-        """Compute the Merkle root of a token range.
+    def root(self, tokens: TokenSet, purge_watermarks: NDArray[np.uint64] | None = None) -> Root:
+        """Compute the Merkle root of a token set.
 
         Args:
-            token_range: The token range to summarize.
+            tokens: The tokens to summarize.
             purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are ignored.
 
         Returns:
-            The 16-byte digest and the count of the rows in the range.
+            The 16-byte digest and the count of the rows in the set.
 
         Raises:
             StoreError: The store cannot be read, or the replica has been closed.
         """
-        return self.roots([token_range], purge_watermarks)[1][0]
+        return combine_roots(self.roots(tokens.ranges, purge_watermarks)[1])
 
     def roots(
         self, ranges: Sequence[TokenRange], purge_watermarks: NDArray[np.uint64] | None = None
@@ -429,11 +427,11 @@ class Replica:
                 tombstones = reader.tombstones(expiry_version) if expiry_version else ()
                 return index.epoch, index.compute_roots(query, tombstones)
 
-    def snapshot(self, token_range: TokenRange, purge_watermarks: NDArray[np.uint64] | None = None) -> ReplicaSnapshot:
-        """Take a consistent snapshot of the rows and the index of a token range.
+    def snapshot(self, tokens: TokenSet, purge_watermarks: NDArray[np.uint64] | None = None) -> ReplicaSnapshot:
+        """Take a consistent snapshot of the rows and the index of a token set.
 
         Args:
-            token_range: The token range to include.
+            tokens: The tokens to include.
             purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are hidden.
 
         Returns:
@@ -443,16 +441,16 @@ class Replica:
             StoreError: The store cannot be read, or the replica has been closed.
         """
         self._ensure_open()
-        undo_log = UndoLog(token_range)
+        undo_log = UndoLog(tokens)
         try:
             with self._index_lock:
                 reader = self._open_reader(undo_log)
                 try:
-                    index = self._get_index().copy_range(token_range)
+                    index = self._get_index().copy_tokens(tokens)
                 except BaseException:
                     reader.close()
                     raise
-            return ReplicaSnapshot(self.store, reader, undo_log, index, token_range, purge_watermarks=purge_watermarks)
+            return ReplicaSnapshot(self.store, reader, undo_log, index, tokens, purge_watermarks=purge_watermarks)
         except BaseException:
             undo_log.close()
             raise
@@ -558,9 +556,10 @@ class Replica:
         """
         # In a shallow tree, one leaf covers several buckets.
         level = min(BUCKET_LEVEL, self.tree_depth)
-        with self.snapshot(node_range(level, bucket >> LEVEL_BITS * (BUCKET_LEVEL - level))) as snapshot:
+        token_range = node_range(level, bucket >> LEVEL_BITS * (BUCKET_LEVEL - level))
+        with self.snapshot(TokenSet.of(token_range)) as snapshot:
             rebuilt_index = Index.empty(snapshot.tree.depth, snapshot.epoch)
-            for rows in snapshot.digests([snapshot.token_range]):
+            for rows in snapshot.digests([token_range]):
                 rebuilt_index.add_rows(rows)
             is_equal = rebuilt_index.equals(snapshot.index)
         with self._index_lock:

@@ -15,21 +15,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core.rows import Changes, RowDigests
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import TokenRange, TokenSet
 from antientropy.errors import StoreClosedError
 from antientropy.limits import PENDING_CHANGES_MAX, SNAPSHOT_CHANGES_MAX
 from antientropy.stores.base import RowStore
 
 
 class UndoLog:
-    """The changes to a token range since a snapshot was taken. The class is thread-safe.
+    """The changes to a token set since a snapshot was taken. The class is thread-safe.
 
     Args:
-        token_range: The range of the snapshot. Changes to other tokens are discarded.
+        tokens: The tokens of the snapshot. Changes to others are discarded.
     """
 
-    def __init__(self, token_range: TokenRange) -> None:
-        self._range = token_range
+    def __init__(self, tokens: TokenSet) -> None:
+        self._tokens = tokens
         self._lock = threading.Lock()
         self._pending: list[Changes] = []
         self._pending_count = 0
@@ -92,7 +92,7 @@ class UndoLog:
 
     def _pack_pending(self) -> None:
         changes = Changes.concatenate(self._pending)
-        changes = changes.take(self._range.contains_each(changes.tokens))
+        changes = changes.take(self._tokens.contains_each(changes.tokens))
         self._pending, self._pending_count = [], 0
         if len(changes):
             self._blocks.append(changes)

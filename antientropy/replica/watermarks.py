@@ -10,8 +10,8 @@ import numpy as np
 
 from antientropy.config import RepairConfig
 from antientropy.core import tombstones
-from antientropy.core.tokens import BUCKET_LEVEL, TokenRange, node_range
-from antientropy.core.tombstones import Buckets, Versions, Watermarks
+from antientropy.core.tokens import BUCKET_LEVEL, Buckets, TokenRange, node_range, overlapping_buckets
+from antientropy.core.tombstones import Versions, Watermarks
 from antientropy.errors import PeerMessageError, StaleReplicaError, StoreCorruptError
 from antientropy.stores.base import RowStore
 
@@ -137,7 +137,7 @@ class WatermarkStore:
             before = self.read()
             if not (ranges and as_of):
                 return before
-            after = before.with_fence(as_of, np.any([tombstones.overlapping_buckets(part) for part in ranges], axis=0))
+            after = before.with_fence(as_of, np.any([overlapping_buckets(part) for part in ranges], axis=0))
             self._save(before, after)
             self._ledger.join(repair, np.any([tombstones.whole_buckets(part) for part in ranges], axis=0), as_of)
             return after
@@ -180,13 +180,13 @@ class WatermarkStore:
             self._save(before, before.with_admitted(tombstones.combine([before, peer], buckets), buckets))
 
     def admit_session(
-        self, peers: Mapping[str, Watermarks], token_range: TokenRange, *, local: str, preview: bool
+        self, peers: Mapping[str, Watermarks], buckets: Buckets, *, local: str, preview: bool
     ) -> Watermarks:
         """Do what :meth:`admit` does, with all peers of a session that are not stale. The caller rejects the others.
 
         Args:
             peers: The watermarks of the other replicas, by endpoint.
-            token_range: The range of the session.
+            buckets: The buckets of the session.
             local: The endpoint of this replica.
             preview: Whether no rows will be exchanged, in which case nothing is saved.
 
@@ -196,7 +196,6 @@ class WatermarkStore:
         Raises:
             StaleReplicaError: This replica is stale.
         """
-        buckets = tombstones.overlapping_buckets(token_range)
         with self._lock:
             before = self.read()
             shared = tombstones.combine([before, *peers.values()], buckets)

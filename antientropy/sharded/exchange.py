@@ -19,7 +19,7 @@ from typing import Final
 import grpc
 import numpy as np
 
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import ALL_TOKENS
 from antientropy.core.tombstones import WATERMARK_KEYS, Watermarks
 from antientropy.errors import ClusterError, PeerMessageError, StoreError
 from antientropy.gossip import GONE_STATUSES, publish_changes
@@ -141,8 +141,8 @@ class RosterExchange:
             raise CallError(grpc.StatusCode.NOT_FOUND, f"this node is {ring.host_id} and serves {self._keyspace!r}")
         recreated = codec.decode_partitions(request.recreated)
         plan = SalvagePlan(
-            decode_purge_watermarks(request.salvage_purged, TokenRange.full()),
-            decode_purge_watermarks(request.salvage_settled, TokenRange.full()),
+            decode_purge_watermarks(request.salvage_purged, ALL_TOKENS.buckets),
+            decode_purge_watermarks(request.salvage_settled, ALL_TOKENS.buckets),
         )
         check_not_in_future(int(plan.purged.max()), self._service.config, self._clock())
         if (plan.settled > plan.purged).any():
@@ -163,7 +163,7 @@ class RosterExchange:
             # Dropping a partition leaves its watermarks, so they are valid even if the state changes meanwhile.
             watermarks = await asyncio.to_thread(self._service.peer_service.watermarks[self._keyspace].read)
             columns = (watermarks.fence, watermarks.repaired, watermarks.purge_watermarks)
-            response.watermarks.extend(encode_purge_watermarks(column, TokenRange.full()) for column in columns)
+            response.watermarks.extend(encode_purge_watermarks(column, ALL_TOKENS.buckets) for column in columns)
             response.confirmed = codec.encode_partitions(frozenset(np.flatnonzero(watermarks.is_confirmed).tolist()))
         return response
 
@@ -241,8 +241,8 @@ class RosterExchange:
             return sources
         await self._salvage.apply(plan)
         request = pb.ExchangeRosterRequest(
-            salvage_purged=encode_purge_watermarks(plan.purged, TokenRange.full()),
-            salvage_settled=encode_purge_watermarks(plan.settled, TokenRange.full()),
+            salvage_purged=encode_purge_watermarks(plan.purged, ALL_TOKENS.buckets),
+            salvage_settled=encode_purge_watermarks(plan.settled, ALL_TOKENS.buckets),
         )
         for _ in range(_SALVAGE_ATTEMPTS_MAX):
             for host_id in await self._exchange_all(peers, request):
@@ -305,7 +305,7 @@ class RosterExchange:
         expected_count = len(WATERMARK_KEYS) if request.with_watermarks else 0
         if len(response.watermarks) != expected_count:
             raise PeerMessageError(f"the reply has {len(response.watermarks)} watermarks")
-        columns = [decode_purge_watermarks(data, TokenRange.full()) for data in response.watermarks]
+        columns = [decode_purge_watermarks(data, ALL_TOKENS.buckets) for data in response.watermarks]
         watermarks = None
         if columns:
             is_confirmed = np.isin(range(PARTITIONS), list(codec.decode_partitions(response.confirmed)))

@@ -18,7 +18,7 @@ import numpy as np
 import xxhash
 from google.protobuf.message import DecodeError
 
-from antientropy.core.tombstones import Buckets
+from antientropy.core.tokens import Buckets
 from antientropy.errors import ClusterError, PeerMessageError, StoreCorruptError, StoreFullError
 from antientropy.repair.membership import ReplicatedRange
 from antientropy.replica.indexed import in_thread

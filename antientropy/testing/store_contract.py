@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from antientropy.core import hashing, tombstones
 from antientropy.core.merkle import HashTree
 from antientropy.core.rows import Changes, Row, RowBatch, RowDigests
-from antientropy.core.tokens import BUCKETS, TOKEN_MAX, TokenRange
+from antientropy.core.tokens import ALL_TOKENS, BUCKETS, TOKEN_MAX, TokenRange
 from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import (
     DIGESTS_PER_CHUNK_MAX,
@@ -626,7 +626,7 @@ class StoreContract:
             columns = RowDigests.from_lists(
                 [row.token for row in rows], [row.version for row in rows], [row.digest for row in rows]
             )
-            assert replica.root(FULL_RANGE) == HashTree.build(columns, epoch=replica.epoch).root
+            assert replica.root(ALL_TOKENS) == HashTree.build(columns, epoch=replica.epoch).root
         finally:
             replica.close()
 

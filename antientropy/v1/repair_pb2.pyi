@@ -850,6 +850,7 @@ class CompareRequest(_message.Message):
     TOKENS_AFTER_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     PREVIEW_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """The session ID. The coordinator chooses one that is greater than its earlier ones. It is never 0."""
     sequence: _builtins.int
@@ -875,6 +876,10 @@ class CompareRequest(_message.Message):
     """
     preview: _builtins.bool
     """Whether no rows will be streamed, so that the participant checks the watermarks but does not save them."""
+    gaps: _builtins.bytes
+    """The buckets within the range that are not part of the session, as a little-endian bit mask of at most 32 bytes.
+    Nothing in a gap is leased, compared or streamed, and `watermarks` has no entries for it.
+    """
     @_builtins.property
     def watermarks(self) -> Global___Watermarks:
         """The combined watermarks of all replicas in the session. Tombstones below the purge watermarks are excluded."""
@@ -894,10 +899,11 @@ class CompareRequest(_message.Message):
         tokens_after: _builtins.int = ...,
         owner: _builtins.str = ...,
         preview: _builtins.bool = ...,
+        gaps: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["watermarks", b"watermarks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "hash_scheme", b"hash_scheme", "keep_open", b"keep_open", "keyspace", b"keyspace", "owner", b"owner", "preview", b"preview", "root_digest", b"root_digest", "row_count", b"row_count", "sequence", b"sequence", "session", b"session", "tokens_after", b"tokens_after", "watermarks", b"watermarks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "gaps", b"gaps", "hash_scheme", b"hash_scheme", "keep_open", b"keep_open", "keyspace", b"keyspace", "owner", b"owner", "preview", b"preview", "root_digest", b"root_digest", "row_count", b"row_count", "sequence", b"sequence", "session", b"session", "tokens_after", b"tokens_after", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 import numpy as np
 
 from antientropy.core import tombstones
-from antientropy.core.tokens import BUCKETS, TOKEN_MAX, TokenRange
+from antientropy.core.tokens import BUCKETS, TOKEN_MAX, Buckets, TokenRange, overlapping_buckets
 from antientropy.core.tombstones import Confirmation, RepairLedger, Versions, Watermarks
 
 RowState = tuple[int, bool]
@@ -145,8 +145,8 @@ class Session:
     """Only the invariant checks use it."""
 
     @property
-    def buckets(self) -> tombstones.Buckets:
-        return tombstones.overlapping_buckets(self.token_range)
+    def buckets(self) -> Buckets:
+        return overlapping_buckets(self.token_range)
 
 
 class Model:
@@ -304,7 +304,7 @@ class Model:
         replica.alive = True
         self.renew(replica, ~replica.watermarks.is_confirmed & ((replica.watermarks.fence > 0) | (not replica.rows)))
 
-    def renew(self, replica: Replica, buckets: tombstones.Buckets) -> None:
+    def renew(self, replica: Replica, buckets: Buckets) -> None:
         is_empty = buckets.copy()
         is_empty[[bucket_of(key) for key in replica.rows]] = False
         replica.watermarks = replica.watermarks.with_fence(self.as_of(), buckets).with_empty(is_empty)

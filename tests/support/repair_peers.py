@@ -20,7 +20,7 @@ from antientropy.core.hashing import HASH_VERSION
 from antientropy.core.merkle import Root
 from antientropy.core.rows import Row
 from antientropy.core.sync_plan import Difference
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import ALL_TOKENS, TokenRange, TokenSet
 from antientropy.repair.membership import ReplicatedRange
 from antientropy.repair.models import RepairStatistics
 from antientropy.repair.participant.handlers import PeerService
@@ -106,7 +106,7 @@ class Node:
     throttled_sizes: list[int]
 
     def root(self, token_range: TokenRange = FULL, purge_watermarks: NDArray[np.uint64] | None = None) -> Root:
-        return self.replica.root(token_range, purge_watermarks)
+        return self.replica.root(TokenSet.of(token_range), purge_watermarks)
 
     def rows(self) -> list[Row]:
         rows = self.store.scan(limit=100_000)
@@ -188,7 +188,7 @@ class PeerNetwork:
             node.endpoint,
             MemoryPeerTransport(self.network, owner).connect(node.endpoint),
             keyspace="kv",
-            token_range=token_range,
+            tokens=TokenSet.of(token_range),
             session=session or self.new_session_id(),
             owner=owner,
             config=RepairConfig(**{**CONFIG, **config}),
@@ -269,7 +269,7 @@ def make_confirm_request(*ranges: TokenRange, repair: int = 1, **fields: Any) ->
 
 
 def encode_uniform_watermarks(version: int) -> bytes:
-    return codec.encode_purge_watermarks(np.full(256, version, np.uint64), FULL)
+    return codec.encode_purge_watermarks(np.full(256, version, np.uint64), ALL_TOKENS.buckets)
 
 
 def tokens_to_fetch(difference: Difference) -> NDArray[np.uint64]:

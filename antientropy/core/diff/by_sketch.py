@@ -28,7 +28,7 @@ from antientropy.core.sketch import (
     token_mask,
     walk_all,
 )
-from antientropy.core.tokens import BUCKET_BITS, LEVEL_BITS, TOKEN_BITS, TOKEN_MAX, last_token, overlapping_nodes
+from antientropy.core.tokens import BUCKET_BITS, LEVEL_BITS, TOKEN_BITS, TOKEN_MAX, last_token
 from antientropy.limits import SYMBOLS_PER_REQUEST_MAX, SYMBOLS_PER_SKETCH_MAX
 
 #: The maximum number of peeling rounds after new symbols arrive. A decodable sketch of any size needs a few dozen.
@@ -510,9 +510,8 @@ class SketchSearch:
         width = 1 << steps
         children = ((decoder.nodes[active_indices] << steps)[:, None] + np.arange(width)).ravel()
         parents = np.repeat(np.arange(len(active_indices)), width)
-        range_nodes = overlapping_nodes(bits, self._snapshot.token_range)
-        is_in_range = (children >= range_nodes[0]) & (children <= range_nodes[-1])
-        children, parents = children[is_in_range], parents[is_in_range]
+        has_tokens = self._snapshot.tokens.buckets.reshape(1 << bits, -1)[children].any(axis=1)
+        children, parents = children[has_tokens], parents[has_tokens]
         samples = decoder.lengths[active_indices]
         conservative_items = np.maximum(1.0 - _relative_deviation(samples), _ESTIMATE_FRACTION_MIN) * items / width
         targets = np.ceil(symbols_needed(conservative_items))

@@ -23,7 +23,7 @@ from antientropy.core.modes import Strategy
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import Indices, mix
 from antientropy.core.sync_plan import Difference, RowStates, difference
-from antientropy.core.tokens import LEVEL_BITS, TOKEN_BITS, TOKEN_MAX, TokenRange, last_token, nodes_for_tokens
+from antientropy.core.tokens import LEVEL_BITS, TOKEN_BITS, TOKEN_MAX, TokenSet, last_token, nodes_for_tokens
 from antientropy.errors import PeerMessageError
 from antientropy.limits import HASH_NODES_PER_REQUEST_MAX, NODES_PER_REQUEST_MAX
 
@@ -230,7 +230,7 @@ class TreeSearch:
         if not len(listing.nodes):
             return
         end = last_token(listing.bits, int(listing.nodes[-1]))
-        _validate_listing(listing, reply, self._snapshot.token_range)
+        _validate_listing(listing, reply, self._snapshot.tokens)
         results: list[Difference] = []
         token, last = listing.token, min(reply.last, end)
         remote = reply.rows
@@ -302,7 +302,7 @@ def first_uncovered_node(bits: int, last: int) -> int:
     return (last + 1) >> (TOKEN_BITS - bits)
 
 
-def _validate_listing(listing: _Listing, reply: Page, within: TokenRange) -> None:
+def _validate_listing(listing: _Listing, reply: Page, within: TokenSet) -> None:
     """Raise ``PeerMessageError`` unless the reply contains only requested rows, in token order."""
     rows = reply.rows
     if reply.last < listing.token:
@@ -313,7 +313,7 @@ def _validate_listing(listing: _Listing, reply: Page, within: TokenRange) -> Non
         raise PeerMessageError("the listed rows are out of order")
     nodes = nodes_for_tokens(rows.tokens, listing.bits)
     where = np.minimum(np.searchsorted(listing.nodes, nodes), len(listing.nodes) - 1)
-    is_outside = not within.contains(int(rows.tokens[0])) or not within.contains(int(rows.tokens[-1]))
+    is_outside = not within.contains_each(rows.tokens).all()
     if is_outside or int(rows.tokens[0]) < listing.token or bool((listing.nodes[where] != nodes).any()):
         raise PeerMessageError("the listed rows are outside the requested nodes")
 

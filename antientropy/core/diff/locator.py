@@ -223,7 +223,7 @@ class Locator:
         local_rows = self._read_local_rows(nodes, np.unique(items.tokens))
         local_hashes, _ = hashes(local_rows.tokens, local_rows.versions, 0)
         item_hashes, _ = hashes(items.tokens, items.versions, 0)
-        is_outside = ~self._snapshot.token_range.contains_each(items.tokens)
+        is_outside = ~self._snapshot.tokens.contains_each(items.tokens)
         is_invalid = (np.isin(item_hashes, local_hashes) != (items.signs > 0)) | is_outside
         if bool(is_invalid.any()):
             invalid_nodes = np.unique(nodes_for_tokens(items.tokens[is_invalid], nodes.bits))
@@ -238,9 +238,7 @@ class Locator:
         if len(tokens) * _ROWS_READ_PER_LOOKUP < self._snapshot.tree.root.count:
             ranges = [TokenRange(token, token) for token in tokens.tolist()]
             return RowDigests.concatenate([*self._snapshot.digests(ranges)])
-        ranges = ranges_for_nodes(
-            nodes.bits, np.unique(nodes_for_tokens(tokens, nodes.bits)), self._snapshot.token_range
-        )
+        ranges = ranges_for_nodes(nodes.bits, np.unique(nodes_for_tokens(tokens, nodes.bits)))
         parts = []
         for part in self._snapshot.digests(ranges):
             where = np.minimum(tokens.searchsorted(part.tokens), len(tokens) - 1)

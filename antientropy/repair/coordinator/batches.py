@@ -13,7 +13,7 @@ from typing import Final
 from antientropy.core import tombstones
 from antientropy.core.hashing import HASH_VERSION
 from antientropy.core.merkle import Root
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import ALL_TOKENS, Buckets, TokenRange, overlapping_buckets
 from antientropy.errors import PeerError, PeerMessageError
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.progress import RepairProgress
@@ -48,6 +48,11 @@ class ValidatedRange:
     """The peers that participate."""
     objections: dict[str, str] = field(default_factory=dict)
     """The reason of each peer that does not participate in this range."""
+
+    @property
+    def buckets(self) -> Buckets:
+        """A mask of the buckets that the range overlaps."""
+        return overlapping_buckets(self.selection.token_range)
 
 
 class BatchClient:
@@ -89,8 +94,7 @@ class BatchClient:
         entries: dict[ValidatedRange, pb.ValidateRequest.Range] = {}
         for result, token_range, root in zip(results, ranges, roots, strict=True):
             result.purge_version = watermarks.get_confirmed_version(token_range)
-            buckets = tombstones.overlapping_buckets(token_range)
-            result.purge_watermarks = tombstones.versions_in_buckets(purge_watermarks, buckets)
+            result.purge_watermarks = tombstones.versions_in_buckets(purge_watermarks, result.buckets)
             result.is_equal = not context.leases.is_leased(context.keyspace, token_range)
             entries[result] = _encode_entry(result, root)
         failures: dict[str, str] = {}
@@ -130,7 +134,7 @@ class BatchClient:
             raise PeerMessageError("the outcome of a range is unknown")
         versions = [codec.decode_version(entry.confirmed_version) for entry in response.ranges]
         span = TokenRange(results[0].selection.token_range.first, results[-1].selection.token_range.last)
-        watermarks = codec.decode_watermarks(response.watermarks, span)
+        watermarks = codec.decode_watermarks(response.watermarks, overlapping_buckets(span))
         check_not_in_future(int(watermarks.purge_watermarks.max()), self._context.config, self._context.clock())
         self.peer_watermarks[endpoint] = watermarks
         for result, entry, confirmed_version in zip(results, response.ranges, versions, strict=True):
@@ -144,11 +148,10 @@ class BatchClient:
 
     def _combine_watermarks(self, result: ValidatedRange, own: tombstones.Watermarks) -> None:
         replicas = [own, *(self.peer_watermarks[endpoint] for endpoint in result.peers)]
-        buckets = tombstones.overlapping_buckets(result.selection.token_range)
-        shared = tombstones.combine(replicas, buckets)
+        shared = tombstones.combine(replicas, result.buckets)
         result.purge_watermarks = shared.purge_watermarks
         # A stale replica needs a session even if its rows are equal, because that is where it learns that it is stale.
-        if any(replica.find_stale_buckets(shared, buckets).any() for replica in replicas):
+        if any(replica.find_stale_buckets(shared, result.buckets).any() for replica in replicas):
             result.is_equal = False
 
     def _includes_all_replicas(self, selection: SelectedRange, excluded_peers: Collection[str]) -> bool:
@@ -179,12 +182,11 @@ class BatchClient:
             request = pb.ConfirmRequest(keyspace=context.keyspace, repair=self._repair)
             for result in results:
                 if client.endpoint in result.peers:
-                    token_range = result.selection.token_range
                     entry = request.ranges.add(
                         purge_version=codec.encode_version(result.purge_version),
-                        purge_watermarks=codec.encode_purge_watermarks(result.purge_watermarks, token_range),
+                        purge_watermarks=codec.encode_purge_watermarks(result.purge_watermarks, result.buckets),
                     )
-                    codec.write_range(entry, token_range)
+                    codec.write_range(entry, result.selection.token_range)
             try:
                 await client.confirm(request)
             except PeerError as error:
@@ -196,7 +198,7 @@ class BatchClient:
 
     def _connect(self, endpoints: Collection[str]) -> list[PeerClient]:
         return [
-            self._context.create_client(endpoint, TokenRange.full(), self._repair, self._progress)
+            self._context.create_client(endpoint, ALL_TOKENS, self._repair, self._progress)
             for endpoint in sorted(endpoints)
         ]
 
@@ -210,7 +212,7 @@ def _encode_entry(result: ValidatedRange, root: Root) -> pb.ValidateRequest.Rang
     entry = pb.ValidateRequest.Range(
         root_digest=root.digest if root.count else b"",
         row_count=root.count,
-        purge_watermarks=codec.encode_purge_watermarks(result.purge_watermarks, selection.token_range),
+        purge_watermarks=codec.encode_purge_watermarks(result.purge_watermarks, result.buckets),
         replicas_hash=codec.hash_replicas(selection.replicas) if result.includes_all_replicas else 0,
     )
     codec.write_range(entry, selection.token_range)

@@ -11,7 +11,7 @@ from random import Random
 from typing import TypeVar, TypeVarTuple
 
 from antientropy.config import RepairConfig
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import TokenSet
 from antientropy.repair.coordinator.progress import RepairProgress
 from antientropy.repair.membership import Membership, SelectedRange
 from antientropy.repair.models import RepairOptions
@@ -63,15 +63,13 @@ class RepairContext:
         store = self.replica.store
         return max(1, store.stored_bytes // max(1, store.row_count))
 
-    def create_client(
-        self, endpoint: str, token_range: TokenRange, session_id: int, progress: RepairProgress
-    ) -> PeerClient:
+    def create_client(self, endpoint: str, tokens: TokenSet, session_id: int, progress: RepairProgress) -> PeerClient:
         """Return a client for one peer whose traffic is counted in ``progress``."""
         return PeerClient(
             endpoint,
             self.transport.connect(endpoint),
             keyspace=self.keyspace,
-            token_range=token_range,
+            tokens=tokens,
             session=session_id,
             owner=self.local_endpoint,
             config=self.config,

@@ -1,8 +1,11 @@
-"""Coordinates one repair: validates all of its ranges at once, and runs a session for each range that differs.
+"""Coordinates one repair: validates all of its ranges at once, and runs sessions for those that differ.
 
-A replica that does not respond is skipped in all later ranges, so a dead node causes timeouts only once. Any other
-fault concerns only its range. The repair counts as completed only if every range was synchronized on every selected
-replica.
+1. The differing ranges that have the same participants share one session, because a session costs about ten round trips
+   however small it is. Validation, confirmation, faults and the history remain per range.
+2. A fault concerns only its range. A shared session cannot tell which range that is, so it is discarded after a fault,
+   and its ranges are repeated one by one. The same happens if another repair keeps it waiting.
+3. A replica that does not respond is skipped in all later sessions, so a dead node causes timeouts only once.
+4. The repair counts as completed only if every range was synchronized on every selected replica.
 """
 
 from __future__ import annotations
@@ -12,13 +15,21 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 from antientropy import limits
 from antientropy.core.hashing import next_epoch
 from antientropy.core.modes import RepairMode
-from antientropy.core.tokens import TokenRange, compute_token_ratio, subtract
+from antientropy.core.tokens import (
+    BUCKET_LEVEL,
+    TOKEN_MAX,
+    TokenRange,
+    TokenSet,
+    compute_token_ratio,
+    find_edges,
+    subtract,
+)
+from antientropy.core.tombstones import versions_in_buckets
 from antientropy.errors import RangeLeasedError, StaleReplicaError, StoreCorruptError, StoreError
 from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.context import RepairContext
@@ -42,10 +53,20 @@ _NAMED_MAX: Final = 5
 _BACKOFF_BASE_SECONDS: Final = 0.5
 #: The maximum backoff while another repair holds a range.
 _BACKOFF_SECONDS_MAX: Final = 8.0
+#: How long a shared session waits for another repair. That usually ends sooner, or else holds only some of the ranges.
+_SHARED_WAIT_SECONDS: Final = 5.0
 _PEER_DOWN_REASON: Final = "is down and was not repaired; start it and run the repair again"
 _UNKNOWN_REPLICAS_NOTE: Final = (
     "any replicas that have been down since this node started are unknown to it and were not repaired"
 )
+
+
+class _RingChanged(Exception):  # noqa: N818 - it becomes a fault in the report, and never reaches the caller
+    """A range no longer has the replicas that were selected for it."""
+
+
+class _SharedSessionFault(Exception):  # noqa: N818 - the same
+    """A session for several ranges had a fault in at least one of them."""
 
 
 class RepairCoordinator:
@@ -76,8 +97,8 @@ class RepairCoordinator:
         self._finished_count = 0
         self._may_confirm = not context.replica.is_scanned
         """False until a check has shown that the application's stores have the rows that were merged."""
-        self._unconfirmed: dict[ValidatedRange, int] = {}
-        """The repaired ranges that have yet to be confirmed, with the number of rows that differed in each."""
+        self._unconfirmed: list[ValidatedRange] = []
+        """The repaired ranges that have yet to be confirmed."""
         self._participating_peers: set[str] = set()
         self._repaired_version = compute_repair_version(context.config, self.progress.started_at)
         """The repaired watermark to record if this repair completes, or 0 if versions are not timestamps."""
@@ -211,7 +232,7 @@ class RepairCoordinator:
             count = len(result.peers)
             self.progress.add_session_totals(pairs_compared=count, pairs_equal=count, round_trips=0)
             if result.is_equal:
-                self._mark_repaired(result, differences=0)
+                self._mark_repaired(result)
         for endpoint in sorted(self._participating_peers.difference(*(result.peers for result in unequal_ranges))):
             self.progress.report_detail(
                 f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {context.keyspace}"
@@ -221,32 +242,35 @@ class RepairCoordinator:
         return unequal_ranges
 
     async def _repair_unequal_ranges(self, results: Sequence[ValidatedRange]) -> None:
-        """Run a session for each range. A range that another repair holds is tried again after the others.
+        """Run a session for each group of ranges. A group that another repair holds is tried again after the others.
 
         A peer that still reports a conflicting lease after ``LEASE_WAIT_SECONDS`` without any progress is skipped, so
         that a faulty peer cannot block the repair of the other replicas.
         """
         context, clock = self.context, asyncio.get_running_loop().time
-        queue, conflict_count, backoff_seconds = deque(results), 0, _BACKOFF_BASE_SECONDS
+        queue, conflict_count, backoff_seconds = deque(_group_ranges(results)), 0, _BACKOFF_BASE_SECONDS
         confirmed_at = progressed_at = clock()
         while queue:
-            result = queue.popleft()
+            group = queue.popleft()
             try:
-                await self._repair_range(result)
+                await self._repair_group(group)
+            except _SharedSessionFault:
+                self.progress.report_detail(f"A session for {len(group)} ranges had a fault; repeating them one by one")
+                queue.extendleft([result] for result in reversed(group))
+                progressed_at = clock()
+                continue
             except RangeLeasedError as error:
-                reason = f"{error}; wait for that repair to finish, or cancel it"
-                if clock() - progressed_at < limits.LEASE_WAIT_SECONDS:
+                waited_seconds = clock() - progressed_at
+                if len(group) > 1 and waited_seconds >= min(_SHARED_WAIT_SECONDS, limits.LEASE_WAIT_SECONDS):
+                    queue.extend([result] for result in group)
+                elif waited_seconds < limits.LEASE_WAIT_SECONDS:
                     if not conflict_count:
                         # Two repairs that took their ranges in the same order would conflict in every one of them.
                         context.random.shuffle(queue)
-                    queue.append(result)
+                    queue.append(group)
                     conflict_count += 1
-                elif error.endpoint:
-                    self._record_peer_fault(result.selection, error.endpoint, f"was skipped: {reason}")
-                    result.peers.remove(error.endpoint)
-                    queue.appendleft(result)
-                else:
-                    self._record_fault(result.selection, reason)
+                elif self._skip_lease_holder(group[0], error):
+                    queue.appendleft(group)
                 if queue and conflict_count >= len(queue):
                     if backoff_seconds == _BACKOFF_BASE_SECONDS:
                         self.progress.report(f"Waiting: {error}")
@@ -255,7 +279,7 @@ class RepairCoordinator:
                     conflict_count, backoff_seconds = 0, min(2 * backoff_seconds, _BACKOFF_SECONDS_MAX)
                     await asyncio.sleep(backoff_seconds * (0.1 + 0.9 * context.random.random()))
                 continue
-            self._finished_count += 1
+            self._finished_count += len(group)
             self.progress.set_fraction_done(self._finished_count / len(context.ranges))
             conflict_count, backoff_seconds, progressed_at = 0, _BACKOFF_BASE_SECONDS, clock()
             if progressed_at - confirmed_at >= _CONFIRM_INTERVAL_SECONDS:
@@ -263,90 +287,125 @@ class RepairCoordinator:
                 confirmed_at = clock()
         await self._confirm()
 
-    async def _repair_range(self, result: ValidatedRange) -> None:
-        """Run the sessions of one range, usually a single one, and record the outcome.
+    def _skip_lease_holder(self, result: ValidatedRange, error: RangeLeasedError) -> bool:
+        """Give up on the node that holds a lease on a range, and return True if the others can still be repaired."""
+        reason = f"{error}; wait for that repair to finish, or cancel it"
+        if not error.endpoint:
+            self._record_fault(result.selection, reason)
+            return False
+        self._record_peer_fault(result.selection, error.endpoint, f"was skipped: {reason}")
+        result.peers.remove(error.endpoint)
+        return True
+
+    async def _repair_group(self, group: Sequence[ValidatedRange]) -> None:
+        """Run the sessions of ranges with the same participants, usually a single one, and record the outcome.
 
         Raises:
-            RangeLeasedError: Another repair holds the range.
+            RangeLeasedError: Another repair holds one of the ranges.
+            _SharedSessionFault: One of several ranges has a fault. Nothing was recorded for any of them.
         """
-        context, selection = self.context, result.selection
-        # The session takes its lease before it first waits, so the range cannot be dropped after this check.
-        if reason := self._describe_ring_change(selection):
-            self._record_fault(selection, reason)
-            return
-        peers = sorted(endpoint for endpoint in result.peers if endpoint not in self._failed_peers)
-        if not peers:
-            return
-        fraction_span = self._finished_count / len(context.ranges), (self._finished_count + 1) / len(context.ranges)
-        watermarks = {endpoint: self._batch_client.peer_watermarks[endpoint] for endpoint in peers}
-        create_session = partial(
-            RepairSession, context, self.progress, fraction_span=fraction_span, send_only=selection.send_only
-        )
         try:
-            outcome = await create_session(selection.token_range, watermarks).run()
-            # A peer that has failed in one part of the range must not count as in sync because of the next part.
-            while (first := outcome.final_step.resume_at) is not None and not outcome.failures:
-                if reason := self._describe_ring_change(selection):
-                    self._record_fault(selection, reason)
-                    return
-                outcome = await create_session(TokenRange(first, selection.token_range.last), watermarks).run()
-        except StaleReplicaError as error:
-            self._stale_errors[str(error)] = error
-            self._record_fault(selection, str(error))
-        except StoreCorruptError as error:
-            self._record_fault(selection, str(error))
-        else:
-            self._record_outcome(result, outcome)
+            outcome = await self._run_sessions(group)
+        except (_RingChanged, StaleReplicaError, StoreCorruptError) as error:
+            if len(group) > 1:
+                raise _SharedSessionFault from error
+            if isinstance(error, StaleReplicaError):
+                self._stale_errors[str(error)] = error
+            self._record_fault(group[0].selection, str(error))
+            return
+        if outcome is None:
+            return
+        for endpoint in sorted(outcome.unresponsive_peers):
+            self._exclude_peer(endpoint, outcome.failures[endpoint])
+        has_fault = not outcome.final_step.complete or outcome.failures.keys() != outcome.unresponsive_peers
+        if has_fault and len(group) > 1:
+            raise _SharedSessionFault
+        if has_fault:
+            self._record_session_faults(group[0].selection, outcome)
+        self._record_outcome(group, outcome)
 
-    def _record_outcome(self, result: ValidatedRange, outcome: SessionResult) -> None:
-        selection, final_step = result.selection, outcome.final_step
+    async def _run_sessions(self, group: Sequence[ValidatedRange]) -> SessionResult | None:
+        """Return the outcome of the last session that ``group`` needs, or None if none of its peers is left.
+
+        Raises:
+            _RingChanged: One of the ranges no longer has the same replicas.
+        """
+        context = self.context
+        tokens = TokenSet.of(*(result.selection.token_range for result in group))
+        peers = sorted(endpoint for endpoint in group[0].peers if endpoint not in self._failed_peers)
+        watermarks = {endpoint: self._batch_client.peer_watermarks[endpoint] for endpoint in peers}
+        start, end = self._finished_count, self._finished_count + len(group)
+        while True:
+            # The session takes its lease before it first waits, so no range can be dropped after this check.
+            for result in group:
+                if reason := self._describe_ring_change(result.selection):
+                    raise _RingChanged(reason)
+            if not peers:
+                return None
+            outcome = await RepairSession(
+                context,
+                self.progress,
+                tokens,
+                watermarks,
+                fraction_span=(start / len(context.ranges), end / len(context.ranges)),
+                send_only=group[0].selection.send_only,
+            ).run()
+            # A peer that has failed in one part of the tokens must not count as in sync because of the next part.
+            if outcome.final_step.resume_at is None or outcome.failures:
+                return outcome
+            tokens = TokenSet.of(*tokens.clip([TokenRange(outcome.final_step.resume_at, TOKEN_MAX)]))
+
+    def _record_session_faults(self, selection: SelectedRange, outcome: SessionResult) -> None:
         for endpoint, reason in outcome.failures.items():
-            if endpoint in outcome.unresponsive_peers:
-                self._exclude_peer(endpoint, reason)
-            else:
+            if endpoint not in outcome.unresponsive_peers:
                 self._record_peer_fault(selection, endpoint, reason)
         self._stale_errors |= {str(error): error for error in outcome.stale_peers.values()}
-        self._participating_peers.update(outcome.peers)
         for reason in outcome.skipped_rows:
             self._record_fault(selection, reason)
-        if not final_step.complete and not outcome.skipped_rows:
+        if not outcome.final_step.complete and not outcome.skipped_rows:
             self._record_fault(selection, "too many rows differ to fix in one repair; run the repair again")
-        elif (
-            final_step.complete
-            and final_step.remaining is not None
-            and not selection.send_only
-            and self.context.options.mode is RepairMode.REPAIR
-        ):
-            self.progress.report_detail(
-                f"Tokens {selection.token_range} were written to during this repair; normal replication will sync them"
-            )
-        # The replica that receives a conflicting row reports it, but a pull sends nothing to the peers.
-        has_conflicts = final_step.remaining is not None and final_step.remaining.conflicting.any()
-        if has_conflicts and self.context.replica.is_scanned and self.context.options.mode is RepairMode.PULL:
-            self._record_fault(selection, "rows with the same version conflict; repair without --pull to name all")
-        result.peers = list(outcome.peers)
-        result.purge_watermarks = outcome.purge_watermarks
-        if final_step.complete and selection.send_only:
-            # A confirmation would permit purging tombstones that a send-only replica lacks, and it may yet stay.
-            self._synced.append(replace(selection, peers=tuple(sorted(result.peers))))
-        elif final_step.complete and (not self._repaired_version or final_step.is_settled(self._repaired_version)):
-            self._mark_repaired(result, outcome.differences)
+
+    def _record_outcome(self, group: Sequence[ValidatedRange], outcome: SessionResult) -> None:
+        final_step, mode = outcome.final_step, self.context.options.mode
+        self._participating_peers.update(outcome.peers)
+        for (source, target), sums in outcome.previews.items():
+            self.progress.add_preview(source, target, sums)
+        for result in group:
+            selection, remaining = result.selection, final_step.remaining
+            if remaining is not None and selection.token_range.contains_each(remaining.tokens).any():
+                if final_step.complete and not selection.send_only and mode is RepairMode.REPAIR:
+                    self.progress.report_detail(
+                        f"Tokens {selection.token_range} were written to during this repair; "
+                        "normal replication will sync them"
+                    )
+                # The replica that receives a conflicting row reports it, but a pull sends nothing to the peers.
+                if remaining.conflicting.any() and self.context.replica.is_scanned and mode is RepairMode.PULL:
+                    self._record_fault(
+                        selection, "rows with the same version conflict; repair without --pull to name all"
+                    )
+            result.peers = list(outcome.peers)
+            result.purge_watermarks = versions_in_buckets(outcome.purge_watermarks, result.buckets)
+            if final_step.complete and selection.send_only:
+                # A confirmation would permit purging tombstones that a send-only replica lacks, and it may yet stay.
+                self._synced.append(replace(selection, peers=tuple(sorted(result.peers))))
+            elif final_step.complete and (not self._repaired_version or final_step.is_settled(self._repaired_version)):
+                self._mark_repaired(result)
 
     # --- confirmation ---
 
-    def _mark_repaired(self, result: ValidatedRange, differences: int) -> None:
+    def _mark_repaired(self, result: ValidatedRange) -> None:
         """Queue a synchronized range for ``on_synced``, and for confirmation if all of its replicas participated."""
         self._synced.append(replace(result.selection, peers=tuple(sorted(result.peers))))
         if result.includes_all_replicas and set(result.peers) == set(result.selection.peers):
-            self._unconfirmed[result] = differences
+            self._unconfirmed.append(result)
 
     async def _confirm(self) -> None:
         if not self._may_confirm:
             return
         context = self.context
-        differences, self._unconfirmed = self._unconfirmed, {}
+        unconfirmed, self._unconfirmed = self._unconfirmed, []
         results = []
-        for result in sorted(differences, key=lambda result: result.selection.token_range):
+        for result in sorted(unconfirmed, key=lambda result: result.selection.token_range):
             if reason := self._describe_ring_change(result.selection):
                 self._record_fault(result.selection, reason)
             else:
@@ -357,7 +416,7 @@ class RepairCoordinator:
                 token_range=result.selection.token_range,
                 replicas=tuple(sorted(result.selection.replicas)),
                 repaired_at=self.progress.started_at,
-                differences=differences[result],
+                differences=self.progress.get_differences(result.selection.token_range).rows,
             )
             self._history.add_range(context.keyspace, entry)
         synced = [part for part in self._synced if not self._describe_ring_change(part)]
@@ -459,6 +518,16 @@ class RepairCoordinator:
         # A replica that failed may have applied rows without acknowledging them.
         qualifier = "at least " if self._failed_peers or self._faults else ""
         return f"{differences_text}, {qualifier}{statistics.rows_moved:,} {unit} moved"
+
+
+def _group_ranges(results: Sequence[ValidatedRange]) -> list[list[ValidatedRange]]:
+    """Group the ascending ranges by their participants. A range that cuts a bucket cannot share a token set."""
+    groups: dict[object, list[ValidatedRange]] = {}
+    for result in results:
+        cuts_bucket = find_edges(result.selection.token_range, BUCKET_LEVEL)
+        key = result if cuts_bucket else (frozenset(result.peers), result.selection.send_only)
+        groups.setdefault(key, []).append(result)
+    return list(groups.values())
 
 
 def _abbreviate(names: list[str]) -> list[str]:

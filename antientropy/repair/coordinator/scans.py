@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from antientropy import limits
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import ALL_TOKENS
 from antientropy.errors import PeerError
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.progress import RepairProgress
@@ -74,4 +74,4 @@ class ScanClient:
     async def _poll(self, endpoint: str) -> pb.ScanResponse:
         if endpoint == self._context.local_endpoint:
             return await self._context.leases.scanner.handle(self._request)
-        return await self._context.create_client(endpoint, TokenRange.full(), 0, self._progress).scan(self._request)
+        return await self._context.create_client(endpoint, ALL_TOKENS, 0, self._progress).scan(self._request)

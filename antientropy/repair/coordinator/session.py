@@ -1,6 +1,6 @@
-"""Repairs one range with all of its peers concurrently, by executing the steps from :mod:`antientropy.core.repair`.
+"""Repairs a set of tokens with all of its peers concurrently, by executing the steps of :mod:`antientropy.core.repair`.
 
-A session has the same ID on every replica. It holds a lease on the range on each replica, plus a snapshot if any rows
+A session has the same ID on every replica. It holds a lease on its tokens on each replica, plus a snapshot if any rows
 differ. Heartbeats keep the session alive during long steps. All leases and snapshots are released before
 :meth:`RepairSession.run` returns, regardless of the outcome.
 """
@@ -38,7 +38,7 @@ from antientropy.core.repair import (
 from antientropy.core.rows import RowSums
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.sync_plan import RepairPlan
-from antientropy.core.tokens import TOKEN_MAX, TokenRange
+from antientropy.core.tokens import TOKEN_MAX, TokenSet
 from antientropy.errors import PeerError, RangeLeasedError, SessionLostError, StaleReplicaError
 from antientropy.limits import DIFFERENCE_ROWS_MAX, ROWS_PER_MEASURE_MAX
 from antientropy.repair.coordinator.context import RepairContext
@@ -58,7 +58,7 @@ from peerkit.tasks import run_to_completion
 CLOSE_TIMEOUT_SECONDS: Final = 2.0
 #: The interval between polls of a replica that is not ready, for example because it is building its index.
 _NOT_READY_POLL_SECONDS: Final = 0.2
-#: The share of a range's progress that is assigned to streaming. The rest is assigned to the final comparison.
+#: The share of a session's progress that is assigned to streaming. The rest is assigned to the final comparison.
 _STREAMING_PROGRESS_FRACTION: Final = 0.95
 _SALT_BITS: Final = 32
 _TEMPORARY_REJECTIONS: Final = (RejectionKind.BUSY, RejectionKind.NOT_READY)
@@ -73,11 +73,11 @@ class SessionResult:
     """The peers that participated until the end."""
     failures: Mapping[str, str]
     unresponsive_peers: frozenset[str]
-    """The failed peers that could not be reached or stalled. Any other failure may concern only this range."""
+    """The failed peers that could not be reached or stalled. Any other failure may concern only some tokens."""
     stale_peers: Mapping[str, StaleReplicaError]
     """The failed peers that are stale."""
-    differences: int
-    """The number of differing rows that were found."""
+    previews: Mapping[tuple[str, str], RowSums]
+    """The rows that a preview would stream, by source and target."""
     purge_watermarks: NDArray[np.uint64]
     """The highest purge watermarks of all participants."""
     skipped_rows: tuple[str, ...] = ()
@@ -94,12 +94,12 @@ class _ReadinessWait:
 
 
 class RepairSession:
-    """The coordinator's side of the repair of one range.
+    """The coordinator's side of one session.
 
     Args:
         context: The parameters and dependencies of the repair.
         progress: The progress of the repair, which this session updates.
-        token_range: The range to repair.
+        tokens: The tokens to repair.
         peers: The watermarks that each participating peer has reported, by endpoint.
         fraction_span: The overall progress of the repair at the start and at the end of this session.
         send_only: The endpoints of the participants that receive no rows.
@@ -109,7 +109,7 @@ class RepairSession:
         self,
         context: RepairContext,
         progress: RepairProgress,
-        token_range: TokenRange,
+        tokens: TokenSet,
         peers: Mapping[str, tombstones.Watermarks],
         *,
         fraction_span: tuple[float, float],
@@ -118,21 +118,20 @@ class RepairSession:
         config = context.config
         self._context = context
         self._progress = progress
-        self._range = token_range
+        self._tokens = tokens
         self._fraction_span = fraction_span
         self._session_id = new_session_id(context.clock(), context.random)
         self._clients = {
-            endpoint: context.create_client(endpoint, token_range, self._session_id, progress) for endpoint in peers
+            endpoint: context.create_client(endpoint, tokens, self._session_id, progress) for endpoint in peers
         }
         self._state_machine = SessionStateMachine(
-            token_range,
+            tokens,
             tuple(self._clients),
             context.options.mode,
             config.version_at,
             progress.broken_links,
             send_only=[LOCAL if endpoint == context.local_endpoint else endpoint for endpoint in send_only],
         )
-        self._buckets = tombstones.overlapping_buckets(token_range)
         self._peer_watermarks = dict(peers)
         self._shared_watermarks = tombstones.Watermarks()
         """The combined watermarks of all replicas, as of the last comparison."""
@@ -144,9 +143,10 @@ class RepairSession:
         self._compare_results: dict[str, CompareResult] = {}
         self._snapshot: ReplicaSnapshot | None = None
         self._readiness_wait = _ReadinessWait()
+        self._previews: dict[tuple[str, str], RowSums] = {}
 
     async def run(self) -> SessionResult:
-        """Repair the range.
+        """Repair the tokens.
 
         Returns:
             The outcome of the session, including the peers that failed.
@@ -156,7 +156,7 @@ class RepairSession:
             StaleReplicaError: The local replica is stale and must not participate.
             StoreError: The local store failed. Rows that were already applied are kept.
         """
-        conflict = self._context.leases.acquire_lease(self._context.keyspace, self._range, self._session_id)
+        conflict = self._context.leases.acquire_lease(self._context.keyspace, self._tokens, self._session_id)
         if conflict is not None:
             holder = conflict.owner or "another node"
             raise RangeLeasedError(f"an overlapping range on this node is held by a repair that {holder} coordinates")
@@ -178,15 +178,9 @@ class RepairSession:
             await self._close_sessions()
 
     async def _run_steps(self) -> SessionResult:
-        previous_rows_differing = previous_rows_conflicting = 0
         while True:
             step = self._state_machine.next_step(self._context.clock())
-            rows_differing, rows_conflicting = self._state_machine.rows_differing, self._state_machine.rows_conflicting
-            self._progress.add_differences(
-                rows_differing=rows_differing - previous_rows_differing,
-                rows_conflicting=rows_conflicting - previous_rows_conflicting,
-            )
-            previous_rows_differing, previous_rows_conflicting = rows_differing, rows_conflicting
+            self._progress.record_differences(self._state_machine.differences)
             if not isinstance(step, Finish):
                 await self._execute_step(step)
             elif self._context.options.mode is not RepairMode.PREVIEW or await self._measure_transfers(step.remaining):
@@ -227,7 +221,7 @@ class RepairSession:
                 if self._clients[endpoint].is_unresponsive or endpoint in self._stalled_peers
             ),
             stale_peers=self._stale_peers,
-            differences=state_machine.rows_differing,
+            previews=self._previews,
             skipped_rows=self._skip_report.describe(),
             purge_watermarks=self._purge_watermarks,
         )
@@ -239,7 +233,7 @@ class RepairSession:
         self._progress.set_state(RepairState.COMPARING)
         self._shared_watermarks = await context.run_in_thread(self._admit_peers)
         # A peer whose root is equal is assumed to have the rows of the snapshot, so the root must come from it.
-        open_snapshot = partial(context.replica.snapshot, self._range, self._purge_watermarks)
+        open_snapshot = partial(context.replica.snapshot, self._tokens, self._purge_watermarks)
         self._snapshot = await open_in_thread(context.executor, open_snapshot)
         self._root, self._epoch = self._snapshot.root, self._snapshot.epoch
         self._compare_results.clear()
@@ -333,7 +327,7 @@ class RepairSession:
         context = self._context
         return context.watermarks.admit_session(
             {endpoint: self._peer_watermarks[endpoint] for endpoint in self._state_machine.active_peers},
-            self._range,
+            self._tokens.buckets,
             local=context.local_endpoint,
             preview=context.options.mode is RepairMode.PREVIEW,
         )
@@ -341,10 +335,10 @@ class RepairSession:
     def _reject_if_stale(self, endpoint: str) -> bool:
         """Exclude a peer, and return True, if the watermarks that it has just been sent make it stale."""
         watermarks, context = self._peer_watermarks[endpoint], self._context
-        if not watermarks.find_stale_buckets(self._shared_watermarks, self._buckets).any():
+        if not watermarks.find_stale_buckets(self._shared_watermarks, self._tokens.buckets).any():
             return False
         # If no peer has the purge on record, it is this node's own.
-        error = find_stale_error(endpoint, watermarks, self._peer_watermarks, self._buckets)
+        error = find_stale_error(endpoint, watermarks, self._peer_watermarks, self._tokens.buckets)
         self._stale_peers[endpoint] = error or StaleReplicaError(endpoint, context.local_endpoint)
         self._state_machine.mark_failed(endpoint, self._stale_peers[endpoint].detail)
         return True
@@ -358,7 +352,7 @@ class RepairSession:
             self._state_machine.retry_peer(endpoint, "keeps changing its watermarks")
         # The watermarks must cover every tombstone that was purged before the snapshot opened, so read them again.
         own = await self._context.run_in_thread(self._context.watermarks.read)
-        has_purged = bool((own.purge_watermarks > self._purge_watermarks)[self._buckets].any())
+        has_purged = bool((own.purge_watermarks > self._purge_watermarks)[self._tokens.buckets].any())
         if has_purged:
             self._state_machine.restart()
         return has_purged or bool(outdated_peers)
@@ -425,7 +419,7 @@ class RepairSession:
         return rows_max + min(2 * self._state_machine.rows_skipped, DIFFERENCE_ROWS_MAX)
 
     async def _measure_transfers(self, plan: RepairPlan | None) -> bool:
-        """Add the size of each transfer to the preview. Return False if a peer failed and validation must restart."""
+        """Measure each transfer for the preview. Return False if a peer failed and validation must restart."""
         context = self._context
         await self._close_snapshot()
         if plan is None:
@@ -454,7 +448,7 @@ class RepairSession:
         for flow, sums in sums_by_flow.items():
             named_keys = map(context.replica.to_application_key, sums.first_keys)
             keys = tuple(key if isinstance(key, bytes) else str(key).encode() for key in named_keys)
-            self._progress.add_preview(*flow, replace(sums, first_keys=keys))
+            self._previews[flow] = replace(sums, first_keys=keys)
         return True
 
     # --- streaming ---
@@ -462,9 +456,8 @@ class RepairSession:
     async def _stream_rows(self, plan: RepairPlan, complete_to: int) -> None:
         self._progress.set_state(RepairState.STREAMING)
         start_fraction, end_fraction = self._fraction_span
-        range_fraction = (min(complete_to, self._range.last) - self._range.first) / (
-            self._range.last - self._range.first + 1
-        )
+        span = self._tokens.span
+        range_fraction = (min(complete_to, span.last) - span.first) / (span.last - span.first + 1)
         self._progress.start_streaming_pass(
             plan.copies,
             start_fraction + (end_fraction - start_fraction) * _STREAMING_PROGRESS_FRACTION * range_fraction,
@@ -519,7 +512,7 @@ class RepairSession:
             await asyncio.sleep(limits.LEASE_RENEWAL_SECONDS)
             if not self._context.leases.renew_lease(self._session_id):
                 # The lease expired while this process was stalled. If another repair took it, the peers report that.
-                self._context.leases.acquire_lease(self._context.keyspace, self._range, self._session_id)
+                self._context.leases.acquire_lease(self._context.keyspace, self._tokens, self._session_id)
 
     async def _close_snapshot(self) -> None:
         snapshot, self._snapshot = self._snapshot, None

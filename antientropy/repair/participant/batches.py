@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from antientropy.core import hashing, tombstones
 from antientropy.core.merkle import Root
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import TokenRange, overlapping_buckets
 from antientropy.repair.membership import ReplicatedRange, find_overlapping, is_covered
 from antientropy.repair.participant.sessions import SessionRegistry
 from antientropy.repair.participant.validation import wait_briefly_for_index
@@ -27,13 +27,16 @@ async def validate(registry: SessionRegistry, request: pb.ValidateRequest) -> pb
     entries = dict(zip(ranges, request.ranges, strict=True))
     remote_roots = {part: codec.decode_root(entry.root_digest, entry.row_count) for part, entry in entries.items()}
     remote_watermarks = tombstones.merge_versions(
-        *(codec.decode_purge_watermarks(entry.purge_watermarks, part) for part, entry in entries.items())
+        *(
+            codec.decode_purge_watermarks(entry.purge_watermarks, overlapping_buckets(part))
+            for part, entry in entries.items()
+        )
     )
     check_not_in_future(max(as_of, int(remote_watermarks.max())), registry.config, registry.clock())
 
     await registry.initialize_watermarks(keyspace)
     objections = {}
-    if not registry.replicas[keyspace].is_scanned:  # See ``SessionRegistry.holds_range``.
+    if not registry.replicas[keyspace].is_scanned:  # See ``SessionRegistry.holds_ranges``.
         local_ranges = registry.membership.ranges(keyspace)
         for part, entry in entries.items():
             if (objection := _find_objection(part, entry.replicas_hash, coordinator, local_ranges)) is not None:
@@ -46,7 +49,8 @@ async def validate(registry: SessionRegistry, request: pb.ValidateRequest) -> pb
 
     response = _Response()
     if ranges and watermarks.repaired.any():
-        response.watermarks.CopyFrom(codec.encode_watermarks(watermarks, TokenRange(ranges[0].first, ranges[-1].last)))
+        span = TokenRange(ranges[0].first, ranges[-1].last)
+        response.watermarks.CopyFrom(codec.encode_watermarks(watermarks, overlapping_buckets(span)))
     for part, entry in entries.items():
         if part in objections:
             response.ranges.add(outcome=objections[part])
@@ -96,7 +100,9 @@ async def confirm(registry: SessionRegistry, request: pb.ConfirmRequest) -> pb.C
     keyspace = registry.resolve_keyspace(request.keyspace)
     confirmations = [
         tombstones.Confirmation(
-            part, codec.decode_version(entry.purge_version), codec.decode_purge_watermarks(entry.purge_watermarks, part)
+            part,
+            codec.decode_version(entry.purge_version),
+            codec.decode_purge_watermarks(entry.purge_watermarks, overlapping_buckets(part)),
         )
         for part, entry in zip(codec.read_ranges(request.ranges), request.ranges, strict=True)
     ]

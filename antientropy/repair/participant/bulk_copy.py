@@ -29,7 +29,7 @@ from antientropy import limits
 from antientropy.core import tombstones
 from antientropy.core.rows import RowBatch
 from antientropy.core.skipped_rows import SkippedRows
-from antientropy.core.tokens import BUCKET_RANGES, BUCKETS, TokenRange, bucket_of
+from antientropy.core.tokens import ALL_TOKENS, BUCKET_RANGES, BUCKETS, bucket_of
 from antientropy.errors import (
     PeerError,
     PeerMessageError,
@@ -52,7 +52,6 @@ from antientropy.stores.base import RowStore
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.tasks import run_to_completion
 
-_FULL_RANGE: Final = TokenRange.full()
 _LEASE_POLL_SECONDS: Final = 0.02
 
 
@@ -110,7 +109,7 @@ class CopySource:
         except StaleReplicaError:
             # The receiver reaches the same verdict from the watermarks.
             watermarks = await registry.run_in_thread(watermark_store.read)
-            yield pb.CopyResponse(watermarks=codec.encode_watermarks(watermarks, _FULL_RANGE))
+            yield pb.CopyResponse(watermarks=codec.encode_watermarks(watermarks, ALL_TOKENS.buckets))
             return
         watermarks = await registry.run_in_thread(watermark_store.read)
         # A repair finds the rest of a partition that is half full, for example after an interrupted copy.
@@ -120,7 +119,7 @@ class CopySource:
             if 2 * receiver_counts[partition] < count
         }
         with self._progress.track(sum(counts.values())) as record_progress:
-            yield pb.CopyResponse(watermarks=codec.encode_watermarks(watermarks, _FULL_RANGE), row_counts=counts)
+            yield pb.CopyResponse(watermarks=codec.encode_watermarks(watermarks, ALL_TOKENS.buckets), row_counts=counts)
             pacer = Pacer()
             chunks = _read_chunks(registry.replicas[keyspace].store, counts, watermarks.purge_watermarks)
             while (chunk := await registry.run_in_thread(next, chunks, None)) is not None:
@@ -187,7 +186,7 @@ class CopyReceiver:
                 keyspace=self._keyspace,
                 receiver=local_endpoint,
                 row_counts=counts,
-                watermarks=codec.encode_watermarks(watermarks, _FULL_RANGE),
+                watermarks=codec.encode_watermarks(watermarks, ALL_TOKENS.buckets),
             )
             seconds = limits.REPAIR_SECONDS_MAX
             stream = registry.transport.connect(self._source).response_stream("Copy", request, seconds, seconds)
@@ -210,7 +209,7 @@ class CopyReceiver:
         deadline = clock() + limits.LEASE_WAIT_SECONDS
         while (lease := leases.find_session(self._keyspace, partitions, clock())) is not None:
             if clock() >= deadline:
-                raise RangeLeasedError(f"{lease.token_range} is held by a repair that {lease.owner} coordinates")
+                raise RangeLeasedError(f"{lease.tokens} is held by a repair that {lease.owner} coordinates")
             await asyncio.sleep(_LEASE_POLL_SECONDS)
 
     def _release(self, partitions: set[int]) -> None:
@@ -252,7 +251,7 @@ class CopyReceiver:
     async def _store_chunk(self, chunk: pb.RowColumns, purge_watermarks: tombstones.Versions) -> int:
         """Validate a chunk in full, store its rows, and return their number."""
         registry = self._registry
-        batch = await in_thread(registry.executor, codec.decode_batch, chunk, _FULL_RANGE)
+        batch = await in_thread(registry.executor, codec.decode_batch, chunk, ALL_TOKENS)
         partitions = np.unique(bucket_of(batch.headers.tokens)).tolist()
         if not self._leased.issuperset(partitions):
             raise PeerMessageError("the response contains rows that were not requested, or that are out of order")
@@ -275,7 +274,7 @@ def _apply_batch(store: RowStore, batch: RowBatch, purge_watermarks: tombstones.
 
 def _find_unshared(registry: SessionRegistry, keyspace: str, partitions: Collection[int], peer: str) -> list[int]:
     """Return the partitions that this node does not hold, or of which it does not know ``peer`` as a replica."""
-    return [part for part in sorted(partitions) if not registry.holds_range(keyspace, BUCKET_RANGES[part], peer)]
+    return [part for part in sorted(partitions) if not registry.holds_ranges(keyspace, [BUCKET_RANGES[part]], peer)]
 
 
 def _decode_counts(counts: Mapping[int, int], expected_partitions: Collection[int]) -> dict[int, int]:
@@ -297,7 +296,8 @@ async def _admit(
     registry: SessionRegistry, keyspace: str, message: pb.Watermarks, partitions: Collection[int], peer: str
 ) -> None:
     """Apply the rule for stale replicas to the watermarks of ``peer``."""
-    watermarks, buckets = codec.decode_watermarks(message, _FULL_RANGE), np.isin(range(BUCKETS), list(partitions))
+    watermarks = codec.decode_watermarks(message, ALL_TOKENS.buckets)
+    buckets = np.isin(range(BUCKETS), list(partitions))
     check_not_in_future(int(watermarks.purge_watermarks[buckets].max(initial=0)), registry.config, registry.clock())
     await registry.initialize_watermarks(keyspace)
     admit = partial(registry.watermarks[keyspace].admit, local=registry.membership.local_endpoint, remote=peer)

@@ -6,7 +6,7 @@ Request      Purpose                                                Handler
 Scan         copy or check all rows of a replica                    :mod:`antientropy.repair.participant.scans`
 Validate     compare the roots of all ranges of a repair            :mod:`antientropy.repair.participant.batches`
 Confirm      record that ranges were repaired                       :mod:`antientropy.repair.participant.batches`
-Compare      check whether the roots of a range are equal           :mod:`antientropy.repair.participant.validation`
+Compare      check whether the roots of a session are equal         :mod:`antientropy.repair.participant.validation`
 Locate       get sketch symbols, tree hashes or row digests         :class:`RowHandlers`
 Measure      count rows for a preview                               :class:`RowHandlers`
 Fetch, Push  stream rows from or to this node                       :class:`RowHandlers`
@@ -37,7 +37,7 @@ from antientropy.core.diff import locator
 from antientropy.core.diff.messages import LocateRequest
 from antientropy.core.rows import Row, RowSums
 from antientropy.core.skipped_rows import SkippedRows
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import TokenRange, TokenSet
 from antientropy.errors import PeerError, PeerMessageError, StoreClosedError, StoreError, StoreFullError
 from antientropy.limits import TOKENS_PER_REQUEST_MAX
 from antientropy.repair.history import RepairedRange, build_history_response
@@ -91,7 +91,7 @@ class RowHandlers:
     async def fetch(self, request: pb.FetchRequest) -> AsyncGenerator[pb.RowColumns, None]:
         """Yield the current rows at the requested tokens, followed by a report of those that cannot be sent."""
         session = self._registry.get(request.session)
-        tokens, skipped = codec.decode_tokens(request.tokens, session.token_range).tolist(), SkippedRows()
+        tokens, skipped = codec.decode_tokens(request.tokens, session.tokens).tolist(), SkippedRows()
         await self._registry.close_snapshot(session)
         chunks, pacer = codec.encode_rows(self._read_rows(session, tokens, skipped)), Pacer()
         while (chunk := await self._registry.run_in_thread(next, chunks, None)) is not None:
@@ -104,7 +104,7 @@ class RowHandlers:
     async def measure(self, request: pb.MeasureRequest) -> pb.MeasureResponse:
         """Return the count and size of the current rows at the requested tokens."""
         session = self._registry.get(request.session)
-        tokens, skipped = codec.decode_tokens(request.tokens, session.token_range).tolist(), SkippedRows()
+        tokens, skipped = codec.decode_tokens(request.tokens, session.tokens).tolist(), SkippedRows()
         sums = await self._registry.run_in_thread(RowSums.from_rows, self._read_rows(session, tokens, skipped))
         return codec.encode_sums(sums, skipped)
 
@@ -141,7 +141,7 @@ class RowHandlers:
             if chunk is None:
                 await self._wait_for_throttle(session, request.ByteSize())
                 continue
-            rows = await self._registry.run_in_thread(codec.decode_rows, chunk, session.token_range)
+            rows = await self._registry.run_in_thread(codec.decode_rows, chunk, session.tokens)
             await self._registry.close_snapshot(session)
             await self._wait_for_throttle(session, request.ByteSize())
             replica = self._registry.replicas[session.keyspace]
@@ -169,12 +169,12 @@ class RowHandlers:
     async def send(self, request: pb.SendRequest) -> AsyncGenerator[pb.SendResponse, None]:
         """Stream the current rows to another replica, yielding progress reports and finally the result."""
         session = self._registry.get(request.session)
-        tokens = codec.decode_tokens(request.tokens, session.token_range).tolist()
+        tokens = codec.decode_tokens(request.tokens, session.tokens).tolist()
         target = codec.check_endpoint(request.target)
         local_endpoint = self._registry.membership.local_endpoint
-        if target == local_endpoint or not self._registry.holds_range(session.keyspace, session.token_range, target):
+        if target == local_endpoint or not self._registry.holds_ranges(session.keyspace, session.tokens.ranges, target):
             raise PeerMessageError(
-                f"invalid target {target}: it is not another replica of {session.token_range} in {session.keyspace}"
+                f"invalid target {target}: it is not another replica of {session.tokens} in {session.keyspace}"
             )
         await self._registry.close_snapshot(session)
         unsent, statistics, sent_counts = SkippedRows(), RepairStatistics(), [0]
@@ -182,7 +182,7 @@ class RowHandlers:
             target,
             self._registry.transport.connect(target),
             keyspace=session.keyspace,
-            token_range=session.token_range,
+            tokens=session.tokens,
             session=session.session_id,
             owner=session.owner,
             config=self._registry.config,
@@ -294,10 +294,10 @@ class PeerService:
 
     # --- leases for sessions that this node coordinates ---
 
-    def acquire_lease(self, keyspace: str, token_range: TokenRange, session_id: int) -> Lease | None:
-        """Acquire or renew the coordinator's lease on a range. Return the conflicting lease, or None on success."""
+    def acquire_lease(self, keyspace: str, tokens: TokenSet, session_id: int) -> Lease | None:
+        """Acquire or renew the coordinator's lease on ``tokens``. Return the conflicting lease, or None on success."""
         now, owner = asyncio.get_running_loop().time(), self._registry.membership.local_endpoint
-        return self._registry.leases.acquire(keyspace, token_range, owner=owner, session_id=session_id, now=now)
+        return self._registry.leases.acquire(keyspace, tokens, owner=owner, session_id=session_id, now=now)
 
     def is_leased(self, keyspace: str, token_range: TokenRange) -> bool:
         """Return whether a bulk copy or a session of any coordinator is working on a part of ``token_range``."""

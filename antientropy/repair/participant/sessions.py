@@ -1,9 +1,9 @@
 """The sessions in which this node participates as a replica, with their leases and snapshots.
 
-A session belongs to one coordinator and one range. It is opened by a root comparison, and every request from its
-coordinator, including a heartbeat, renews its lease. If the requests stop, the lease expires and
+A session belongs to one coordinator and one set of tokens. It is opened by a root comparison, and every request from
+its coordinator, including a heartbeat, renews its lease. If the requests stop, the lease expires and
 :meth:`SessionRegistry.close_expired` closes the session. A coordinator that crashes therefore blocks others for at most
-one lease period. The coordinator also takes a lease on its own node, so that only one repair runs on a range at a time.
+one lease period. The coordinator also takes a lease on its own node, so that only one repair runs on a token at a time.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Executor
 from dataclasses import dataclass, field, replace
 from random import Random
@@ -22,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.config import RepairConfig
-from antientropy.core.tokens import BUCKET_LEVEL, TokenRange, node_range, node_span
+from antientropy.core.tokens import BUCKET_RANGES, Buckets, TokenRange, TokenSet, overlapping_buckets
 from antientropy.limits import FINISHED_SESSIONS_MAX, LEASE_AGE_SECONDS_MAX
 from antientropy.repair.membership import Membership, find_overlapping, is_covered
 from antientropy.repair.rpc import codec
@@ -51,10 +51,10 @@ def new_session_id(now: float, random: Random) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """The exclusive right of a session to repair a range."""
+    """The exclusive right of a session to repair a set of tokens. Other sessions may lease its gaps."""
 
     keyspace: str
-    token_range: TokenRange
+    tokens: TokenSet
     owner: str
     """The endpoint of the coordinator."""
     session: int
@@ -89,8 +89,8 @@ class LeaseTable:
         if any((keyspace, partition) in self._copy_leases for partition in partitions):
             return False
         for partition in partitions:
-            token_range = node_range(BUCKET_LEVEL, partition)
-            self._copy_leases[keyspace, partition] = Lease(keyspace, token_range, owner, 0, math.inf, math.inf)
+            tokens = TokenSet.of(BUCKET_RANGES[partition])
+            self._copy_leases[keyspace, partition] = Lease(keyspace, tokens, owner, 0, math.inf, math.inf)
         return True
 
     def release_partitions(self, keyspace: str, partitions: Collection[int]) -> None:
@@ -101,20 +101,15 @@ class LeaseTable:
     def find_session(self, keyspace: str, partitions: Collection[int], now: float) -> Lease | None:
         """Return the unexpired lease of a session that overlaps one of ``partitions``, if there is one."""
         for lease in self._leases.values():
-            first, last = node_span(lease.token_range, BUCKET_LEVEL)
-            is_overlapping = any(first <= partition <= last for partition in partitions)
-            if lease.keyspace == keyspace and lease.expires_at > now and is_overlapping:
+            if lease.keyspace == keyspace and lease.expires_at > now and lease.tokens.buckets[list(partitions)].any():
                 return lease
         return None
 
-    def _find_copy(self, keyspace: str, token_range: TokenRange) -> Lease | None:
-        first, last = node_span(token_range, BUCKET_LEVEL)
-        leases = (self._copy_leases.get((keyspace, partition)) for partition in range(first, last + 1))
+    def _find_copy(self, keyspace: str, buckets: Buckets) -> Lease | None:
+        leases = (self._copy_leases.get((keyspace, partition)) for partition in np.flatnonzero(buckets).tolist())
         return next(filter(None, leases), None)
 
-    def acquire(
-        self, keyspace: str, token_range: TokenRange, *, owner: str, session_id: int, now: float
-    ) -> Lease | None:
+    def acquire(self, keyspace: str, tokens: TokenSet, *, owner: str, session_id: int, now: float) -> Lease | None:
         """Acquire or renew the lease of a session.
 
         A newer session takes over the overlapping leases of older sessions with the same owner, because those sessions
@@ -127,16 +122,16 @@ class LeaseTable:
             other_id: other_lease for other_id, other_lease in self._leases.items() if other_lease.expires_at > now
         }
         existing_lease = self._leases.get(session_id)
-        if existing_lease is None and (copy_lease := self._find_copy(keyspace, token_range)) is not None:
+        if existing_lease is None and (copy_lease := self._find_copy(keyspace, tokens.buckets)) is not None:
             return copy_lease
         renewable_until = now + LEASE_AGE_SECONDS_MAX if existing_lease is None else existing_lease.renewable_until
         lease = Lease(
-            keyspace, token_range, owner, session_id, min(now + self.lease_seconds, renewable_until), renewable_until
+            keyspace, tokens, owner, session_id, min(now + self.lease_seconds, renewable_until), renewable_until
         )
         conflicts = [
             other_lease
             for other_lease in self._leases.values()
-            if other_lease.keyspace == keyspace and other_lease.token_range.intersection(token_range) is not None
+            if other_lease.keyspace == keyspace and other_lease.tokens.clip(tokens.ranges)
         ]
         blocking_leases = [
             other_lease for other_lease in conflicts if other_lease.owner != owner or other_lease.session > session_id
@@ -165,8 +160,8 @@ class LeaseTable:
 
     def is_leased(self, keyspace: str, token_range: TokenRange, now: float) -> bool:
         """Return whether a session or a bulk copy has an unexpired lease on a part of ``token_range``."""
-        return self._find_copy(keyspace, token_range) is not None or any(
-            lease.keyspace == keyspace and lease.expires_at > now and lease.token_range.intersection(token_range)
+        return self._find_copy(keyspace, overlapping_buckets(token_range)) is not None or any(
+            lease.keyspace == keyspace and lease.expires_at > now and lease.tokens.clip([token_range])
             for lease in self._leases.values()
         )
 
@@ -188,7 +183,7 @@ class ParticipantSession:
 
     session_id: int
     keyspace: str
-    token_range: TokenRange
+    tokens: TokenSet
     owner: str
     """The endpoint of the coordinator."""
     snapshot: ReplicaSnapshot | None = None
@@ -259,17 +254,17 @@ class SessionRegistry:
             raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
         return keyspace
 
-    def holds_range(self, keyspace: str, token_range: TokenRange, endpoint: str = "") -> bool:
-        """Return whether all of ``token_range`` is replicated by this node and by ``endpoint``, if one is given."""
+    def holds_ranges(self, keyspace: str, ranges: Iterable[TokenRange], endpoint: str = "") -> bool:
+        """Return whether all ``ranges`` are replicated by this node and by ``endpoint``, if one is given."""
         # Views of gossip differ for moments. Only a purge needs them to agree, so here the coordinator's list counts.
         if self.replicas[keyspace].is_scanned:
             return True
-        local_ranges = [
-            local_range
-            for local_range in find_overlapping(self.membership.ranges(keyspace), token_range)
-            if not endpoint or endpoint in local_range.replicas
-        ]
-        return is_covered(token_range, local_ranges)
+        local_ranges = self.membership.ranges(keyspace)
+        for token_range in ranges:
+            overlapping = find_overlapping(local_ranges, token_range)
+            if not is_covered(token_range, [part for part in overlapping if not endpoint or endpoint in part.replicas]):
+                return False
+        return True
 
     def is_leased(self, keyspace: str, token_range: TokenRange) -> bool:
         """Return whether a bulk copy or a session of any coordinator is working on a part of ``token_range``."""
@@ -288,14 +283,14 @@ class SessionRegistry:
         """The number of sessions that hold a snapshot."""
         return sum(session.snapshot is not None for session in self.sessions.values())
 
-    def open(self, keyspace: str, token_range: TokenRange, owner: str, session_id: int) -> ParticipantSession | Lease:
-        """Open and return a session, or return the conflicting lease if the range is already leased."""
-        conflict = self.leases.acquire(keyspace, token_range, owner=owner, session_id=session_id, now=_now())
+    def open(self, keyspace: str, tokens: TokenSet, owner: str, session_id: int) -> ParticipantSession | Lease:
+        """Open and return a session, or return the conflicting lease if a token is already leased."""
+        conflict = self.leases.acquire(keyspace, tokens, owner=owner, session_id=session_id, now=_now())
         if conflict is not None:
             return conflict
         last_sequence = self.closed_sessions[session_id].last_sequence if session_id in self.closed_sessions else -1
         return self.sessions.setdefault(
-            session_id, ParticipantSession(session_id, keyspace, token_range, owner, last_sequence=last_sequence)
+            session_id, ParticipantSession(session_id, keyspace, tokens, owner, last_sequence=last_sequence)
         )
 
     def find(self, session_id: int) -> ParticipantSession | None:

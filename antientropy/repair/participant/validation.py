@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from antientropy import limits
 from antientropy.core import hashing, tombstones
 from antientropy.core.merkle import Root
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import TokenSet
 from antientropy.core.tombstones import Watermarks
 from antientropy.errors import PeerMessageError, StaleReplicaError
 from antientropy.limits import OPEN_SESSIONS_MAX
@@ -113,10 +113,7 @@ class Validator:
             if request.sequence <= closed_session.last_sequence:
                 return _replay_response(request, closed_session)
         session = await self._open_session(request) if open_session is None else open_session
-        if request.keyspace and (request.keyspace, codec.read_range(request)) != (
-            session.keyspace,
-            session.token_range,
-        ):
+        if request.keyspace and (request.keyspace, codec.read_token_set(request)) != (session.keyspace, session.tokens):
             raise PeerMessageError(f"session {session.session_id:016x} belongs to a different keyspace or range")
         async with session.compare_lock:
             if request.sequence <= session.last_sequence:
@@ -142,30 +139,30 @@ class Validator:
         """Open a session for a request, which must include the keyspace, the range and the owner."""
         if not request.keyspace:
             raise make_session_lost_error()
-        keyspace, token_range = self._registry.resolve_keyspace(request.keyspace), codec.read_range(request)
+        keyspace, tokens = self._registry.resolve_keyspace(request.keyspace), codec.read_token_set(request)
         owner = codec.check_endpoint(request.owner)
-        self._check_ring(keyspace, token_range, owner)
+        self._check_ring(keyspace, tokens, owner)
         if len(self._registry.sessions) >= OPEN_SESSIONS_MAX:
             raise _RequestRejected(
                 pb.Rejection.KIND_BUSY,
                 f"too many open repair sessions (the limit is {OPEN_SESSIONS_MAX}); retry later",
             )
-        session = self._registry.open(keyspace, token_range, owner, request.session)
+        session = self._registry.open(keyspace, tokens, owner, request.session)
         await self._registry.close_expired()
         if isinstance(session, Lease):
             raise _RequestRejected(
                 pb.Rejection.KIND_LEASED,
-                f"{token_range} of {keyspace} is being repaired by {session.owner} (session {session.session:016x})",
+                f"{tokens} of {keyspace} is being repaired by {session.owner} (session {session.session:016x})",
                 session.owner,
             )
         return session
 
-    def _check_ring(self, keyspace: str, token_range: TokenRange, coordinator: str) -> None:
-        """Reject the request unless both this node and ``coordinator`` hold ``token_range``."""
+    def _check_ring(self, keyspace: str, tokens: TokenSet, coordinator: str) -> None:
+        """Reject the request unless both this node and ``coordinator`` hold ``tokens``."""
         registry = self._registry
-        if not registry.holds_range(keyspace, token_range):
+        if not registry.holds_ranges(keyspace, tokens.ranges):
             detail = f"{registry.membership.local_endpoint} does not hold these tokens of {keyspace}"
-        elif not registry.holds_range(keyspace, token_range, coordinator):
+        elif not registry.holds_ranges(keyspace, tokens.ranges, coordinator):
             detail = f"{registry.membership.local_endpoint} does not know {coordinator} as a replica of these tokens"
         else:
             return
@@ -174,8 +171,8 @@ class Validator:
 
     async def _compare_in_session(self, session: ParticipantSession, request: pb.CompareRequest) -> pb.CompareResponse:
         """Compare the roots, and open a new snapshot for the session if they differ."""
-        registry, keyspace, token_range = self._registry, session.keyspace, session.token_range
-        self._check_ring(keyspace, token_range, session.owner)
+        registry, keyspace, tokens = self._registry, session.keyspace, session.tokens
+        self._check_ring(keyspace, tokens, session.owner)
         remote_root, shared = self._validate_request(session, request)
         await registry.close_snapshot(session)
         session.hash_scheme = request.hash_scheme or session.hash_scheme
@@ -186,21 +183,21 @@ class Validator:
                 rejection=pb.Rejection(
                     kind=pb.Rejection.KIND_STALE_REPLICA, detail="a replica of the session is stale"
                 ),
-                watermarks=codec.encode_watermarks(own, token_range),
+                watermarks=codec.encode_watermarks(own, tokens.buckets),
             )
-        purge_watermarks = session.purge_watermarks = _get_expiry_versions(token_range, shared, own)
+        purge_watermarks = session.purge_watermarks = _get_expiry_versions(tokens, shared, own)
         replica = registry.replicas[keyspace]
-        response = await self._compare_roots(replica, token_range, remote_root, purge_watermarks, session.hash_scheme)
+        response = await self._compare_roots(replica, tokens, remote_root, purge_watermarks, session.hash_scheme)
         # Send the watermarks even if the roots are equal, because a third replica may hold rows that were purged here.
-        if not own.is_within(shared, tombstones.overlapping_buckets(token_range)):
-            response.watermarks.CopyFrom(codec.encode_watermarks(own, token_range))
+        if not own.is_within(shared, tokens.buckets):
+            response.watermarks.CopyFrom(codec.encode_watermarks(own, tokens.buckets))
         if response.equal or not _should_keep_open(request, response):
             return response
         snapshot = await self._open_snapshot(session, replica, purge_watermarks)
         # The watermarks must cover every tombstone that was purged before the snapshot opened, so read them again.
         own = await registry.run_in_thread(registry.watermarks[keyspace].read)
         if (
-            not np.array_equal(_get_expiry_versions(token_range, shared, own), purge_watermarks)
+            not np.array_equal(_get_expiry_versions(tokens, shared, own), purge_watermarks)
             or snapshot.root == remote_root
             or snapshot.epoch != codec.decode_hash_scheme(session.hash_scheme)[1]
         ):
@@ -217,25 +214,25 @@ class Validator:
         try:
             combined = watermark_store.admit_session(
                 {session.owner: shared},
-                session.token_range,
+                session.tokens.buckets,
                 local=self._registry.membership.local_endpoint,
                 preview=request.preview,
             )
         except StaleReplicaError:
             return watermark_store.read(), False
-        is_peer_stale = shared.find_stale_buckets(combined, tombstones.overlapping_buckets(session.token_range)).any()
+        is_peer_stale = shared.find_stale_buckets(combined, session.tokens.buckets).any()
         return watermark_store.read(), not is_peer_stale
 
     def _validate_request(self, session: ParticipantSession, request: pb.CompareRequest) -> tuple[Root, Watermarks]:
         """Validate all fields of a request before any state changes, and return its root and its watermarks."""
-        shared = codec.decode_watermarks(request.watermarks, session.token_range)
+        shared = codec.decode_watermarks(request.watermarks, session.tokens.buckets)
         check_not_in_future(int(shared.purge_watermarks.max()), self._registry.config, self._registry.clock())
         return codec.decode_root(request.root_digest, request.row_count), shared
 
     async def _compare_roots(
         self,
         replica: Replica,
-        token_range: TokenRange,
+        tokens: TokenSet,
         remote_root: Root,
         purge_watermarks: NDArray[np.uint64],
         hash_scheme: int,
@@ -247,7 +244,7 @@ class Validator:
                 f"hash version {hash_version} is not supported by {self._registry.membership.local_endpoint}, "
                 f"which uses version {hashing.HASH_VERSION}; run the same release on all replicas",
             )
-        local_root = await self._registry.run_in_thread(replica.root, token_range, purge_watermarks)
+        local_root = await self._registry.run_in_thread(replica.root, tokens, purge_watermarks)
         local_epoch = replica.epoch
         if epoch != local_epoch:
             self._adopt_epoch(replica, epoch, local_epoch)
@@ -278,7 +275,7 @@ class Validator:
         self._pending_snapshot_count += 1
         try:
             snapshot = await open_in_thread(
-                registry.executor, partial(replica.snapshot, session.token_range, purge_watermarks)
+                registry.executor, partial(replica.snapshot, session.tokens, purge_watermarks)
             )
         finally:
             self._pending_snapshot_count -= 1
@@ -289,9 +286,9 @@ class Validator:
         return snapshot
 
 
-def _get_expiry_versions(token_range: TokenRange, shared: Watermarks, own: Watermarks) -> NDArray[np.uint64]:
+def _get_expiry_versions(tokens: TokenSet, shared: Watermarks, own: Watermarks) -> NDArray[np.uint64]:
     """Return the version of each bucket below which tombstones are left out of a comparison."""
-    return tombstones.combine([shared, own], tombstones.overlapping_buckets(token_range)).purge_watermarks
+    return tombstones.combine([shared, own], tokens.buckets).purge_watermarks
 
 
 def _replay_response(request: pb.CompareRequest, session: ParticipantSession) -> pb.CompareResponse:

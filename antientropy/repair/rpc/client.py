@@ -27,7 +27,7 @@ from antientropy.core.hashing import HASH_VERSION
 from antientropy.core.merkle import Root
 from antientropy.core.rows import Row, RowSums
 from antientropy.core.skipped_rows import SkippedRows
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import TokenSet
 from antientropy.core.tombstones import Watermarks
 from antientropy.errors import PeerError, PeerMessageError, SessionLostError
 from antientropy.repair.models import RepairStatistics
@@ -75,8 +75,8 @@ class PeerClient:
         endpoint: The ``host:port`` of the peer.
         connection: The connection to the peer.
         keyspace: The keyspace of the session.
-        token_range: The range of the session.
-        session: The session ID. It is unique to each range, and the same for all peers of that range.
+        tokens: The tokens of the session.
+        session: The session ID. It is the same for all peers of the session.
         owner: The endpoint of the coordinator.
         config: The timeouts to use.
         statistics: The counters to update. This client increments ``find_bytes``, ``move_bytes`` and ``requests``.
@@ -95,7 +95,7 @@ class PeerClient:
         connection: PeerConnection,
         *,
         keyspace: str,
-        token_range: TokenRange,
+        tokens: TokenSet,
         session: int,
         owner: str,
         config: RepairConfig,
@@ -114,7 +114,7 @@ class PeerClient:
         """True if a call has been given up because the peer could not be reached or did not respond."""
         self._connection = connection
         self._keyspace = keyspace
-        self._range = token_range
+        self._tokens = tokens
         self._owner = owner
         self._config = config
         self._statistics = statistics
@@ -194,12 +194,12 @@ class PeerClient:
             preview=preview,
         )
         if watermarks is not None and watermarks.repaired.any():
-            request.watermarks.CopyFrom(codec.encode_watermarks(watermarks, self._range))
+            request.watermarks.CopyFrom(codec.encode_watermarks(watermarks, self._tokens.buckets))
         if not self._is_open or epoch != self._epoch:
             request.hash_scheme, self._epoch = codec.encode_hash_scheme(HASH_VERSION, epoch), epoch
         if not self._is_open:
             request.keyspace, request.owner = self._keyspace, self._owner
-            codec.write_range(request, self._range)
+            codec.write_token_set(request, self._tokens)
         self._sequence += 1
         # If the response is lost, the peer may still have opened the session.
         self._needs_close = True
@@ -212,7 +212,9 @@ class PeerClient:
 
     def _parse_compare_response(self, response: pb.CompareResponse, root: Root, epoch: int) -> CompareResult:
         watermarks = (
-            codec.decode_watermarks(response.watermarks, self._range) if response.HasField("watermarks") else None
+            codec.decode_watermarks(response.watermarks, self._tokens.buckets)
+            if response.HasField("watermarks")
+            else None
         )
         if response.HasField("rejection"):
             return CompareResult(False, 0, watermarks, epoch, rejection=Rejection.from_message(response.rejection))
@@ -320,7 +322,7 @@ class PeerClient:
     def _decode_chunk(self, message: pb.RowColumns, requested_tokens: frozenset[int]) -> list[Row]:
         """Decode and validate a chunk of rows. This runs in a worker thread."""
         with self._translate_errors():
-            rows = codec.decode_rows(message, self._range)
+            rows = codec.decode_rows(message, self._tokens)
             if any(row.token not in requested_tokens for row in rows):
                 raise PeerMessageError("the response contains rows that were not requested")
             return rows

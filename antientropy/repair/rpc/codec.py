@@ -20,7 +20,18 @@ from antientropy.core.merkle import Root
 from antientropy.core.rows import Row, RowBatch, RowDigests, RowSums
 from antientropy.core.sketch import encode_column
 from antientropy.core.skipped_rows import SkippedRow, SkippedRows
-from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TOKEN_MAX, TokenRange, node_span
+from antientropy.core.tokens import (
+    ALL_TOKENS,
+    BUCKET_BITS,
+    BUCKETS,
+    TOKEN_MAX,
+    Buckets,
+    TokenRange,
+    TokenSet,
+    clip_ranges,
+    overlapping_buckets,
+    ranges_for_nodes,
+)
 from antientropy.core.tombstones import Watermarks
 from antientropy.errors import PeerMessageError
 from antientropy.limits import (
@@ -137,6 +148,25 @@ def read_range(request: RangeMessage) -> TokenRange:
     return TokenRange(first, last)
 
 
+def write_token_set(request: pb.CompareRequest, tokens: TokenSet) -> None:
+    """Write the span and the gaps of a session's tokens into a request."""
+    write_range(request, tokens.span)
+    gaps = overlapping_buckets(tokens.span) & ~tokens.buckets
+    request.gaps = np.packbits(gaps, bitorder="little").tobytes().rstrip(b"\0")
+
+
+def read_token_set(request: pb.CompareRequest) -> TokenSet:
+    """Decode and validate the tokens of a session."""
+    span = read_range(request)
+    if len(request.gaps) > BUCKETS // 8:
+        raise PeerMessageError(f"invalid gaps: expected at most {BUCKETS // 8} bytes, got {len(request.gaps)}")
+    gaps = np.unpackbits(np.frombuffer(request.gaps.ljust(BUCKETS // 8, b"\0"), np.uint8), bitorder="little")
+    ranges = clip_ranges(ranges_for_nodes(BUCKET_BITS, np.flatnonzero(gaps == 0)), span)
+    if not ranges:
+        raise PeerMessageError(f"invalid gaps: they cover all of {span}")
+    return TokenSet.of(*ranges)
+
+
 def read_ranges(messages: Sequence[RangeMessage]) -> list[TokenRange]:
     """Decode and validate the ranges of a batched request, which must be disjoint and in ascending order."""
     if len(messages) > RANGES_PER_REPAIR_MAX:
@@ -160,42 +190,40 @@ def decode_root(digest: bytes, count: int) -> Root:
     return Root(digest, count)
 
 
-def encode_purge_watermarks(watermarks: NDArray[np.uint64], token_range: TokenRange) -> bytes:
-    """Encode the purge watermarks of the buckets that a range covers. The result is empty if all of them are 0."""
-    first, last = node_span(token_range, BUCKET_LEVEL)
-    range_watermarks = watermarks[first : last + 1]
-    if not range_watermarks.any():
+def encode_purge_watermarks(watermarks: NDArray[np.uint64], buckets: Buckets) -> bytes:
+    """Encode the purge watermarks of ``buckets``. The result is empty if all of them are 0."""
+    selected = watermarks[buckets]
+    if not selected.any():
         return b""
-    if bool((range_watermarks == range_watermarks[0]).all()):
-        return bytes([_UNIFORM_VERSION_MARKER]) + encode_version(int(range_watermarks[0]))
-    return pack_column(range_watermarks)
+    if bool((selected == selected[0]).all()):
+        return bytes([_UNIFORM_VERSION_MARKER]) + encode_version(int(selected[0]))
+    return pack_column(selected)
 
 
-def decode_purge_watermarks(data: bytes, token_range: TokenRange) -> NDArray[np.uint64]:
-    """Decode purge watermarks into an array of shape (256,), with 0 for the buckets outside the range."""
+def decode_purge_watermarks(data: bytes, buckets: Buckets) -> NDArray[np.uint64]:
+    """Decode the purge watermarks of ``buckets`` into an array of shape (256,), with 0 for the other buckets."""
     watermarks = NO_PURGE_WATERMARKS.copy()
-    first, last = node_span(token_range, BUCKET_LEVEL)
     if data.startswith(bytes([_UNIFORM_VERSION_MARKER])):
-        watermarks[first : last + 1] = decode_version(data[1:])
+        watermarks[buckets] = decode_version(data[1:])
     elif data:
-        watermarks[first : last + 1], end = unpack_column(data, last + 1 - first)
+        watermarks[buckets], end = unpack_column(data, int(buckets.sum()))
         if end != len(data):
             raise PeerMessageError(f"invalid purge watermarks: {len(data) - end} trailing bytes")
     return watermarks
 
 
-def encode_watermarks(watermarks: Watermarks, token_range: TokenRange) -> pb.Watermarks:
-    """Encode what a peer needs for :meth:`~antientropy.replica.watermarks.WatermarkStore.admit` in a range."""
+def encode_watermarks(watermarks: Watermarks, buckets: Buckets) -> pb.Watermarks:
+    """Encode what a peer needs for :meth:`~antientropy.replica.watermarks.WatermarkStore.admit` in ``buckets``."""
     return pb.Watermarks(
-        repaired=encode_purge_watermarks(watermarks.repaired, token_range),
-        purged=encode_purge_watermarks(watermarks.purge_watermarks, token_range),
+        repaired=encode_purge_watermarks(watermarks.repaired, buckets),
+        purged=encode_purge_watermarks(watermarks.purge_watermarks, buckets),
     )
 
 
-def decode_watermarks(message: pb.Watermarks, token_range: TokenRange) -> Watermarks:
-    """Decode and validate the watermarks of a peer, with 0 for the buckets outside the range."""
-    repaired = decode_purge_watermarks(message.repaired, token_range)
-    purge_watermarks = decode_purge_watermarks(message.purged, token_range)
+def decode_watermarks(message: pb.Watermarks, buckets: Buckets) -> Watermarks:
+    """Decode and validate a peer's watermarks of ``buckets``, with 0 for the other buckets."""
+    repaired = decode_purge_watermarks(message.repaired, buckets)
+    purge_watermarks = decode_purge_watermarks(message.purged, buckets)
     if (purge_watermarks > repaired).any():
         raise PeerMessageError("invalid watermarks: a purge watermark exceeds its repaired watermark")
     return Watermarks(repaired, repaired, purge_watermarks)
@@ -236,8 +264,8 @@ def encode_tokens(tokens: NDArray[np.uint64]) -> bytes:
     return tokens.astype("<u8").tobytes()
 
 
-def decode_tokens(tokens: bytes, token_range: TokenRange) -> NDArray[np.uint64]:
-    """Decode the tokens of a request. They must be strictly ascending and within ``token_range``."""
+def decode_tokens(tokens: bytes, within: TokenSet) -> NDArray[np.uint64]:
+    """Decode the tokens of a request. They must be strictly ascending and inside ``within``."""
     if len(tokens) % 8 or not 0 < len(tokens) // 8 <= TOKENS_PER_REQUEST_MAX:
         raise PeerMessageError(
             f"invalid tokens: expected 1 to {TOKENS_PER_REQUEST_MAX} tokens of 8 bytes each, got {len(tokens)} bytes"
@@ -245,8 +273,8 @@ def decode_tokens(tokens: bytes, token_range: TokenRange) -> NDArray[np.uint64]:
     column = np.frombuffer(tokens, "<u8").astype(np.uint64)
     if not bool((column[1:] > column[:-1]).all()):
         raise PeerMessageError("tokens are not strictly ascending")
-    if not (token_range.contains(int(column[0])) and token_range.contains(int(column[-1]))):
-        raise PeerMessageError(f"tokens are outside the session's range {token_range}")
+    if not within.contains_each(column).all():
+        raise PeerMessageError(f"tokens are outside the session's range {within}")
     return column
 
 
@@ -313,13 +341,13 @@ def _xor_digests(rows: RowDigests) -> bytes:
     return hashing.digest_bytes(np.bitwise_xor.reduce(rows.digests, axis=0))
 
 
-def decode_rows(message: pb.RowColumns, token_range: TokenRange) -> list[Row]:
+def decode_rows(message: pb.RowColumns, within: TokenSet) -> list[Row]:
     """Return the result of :func:`decode_batch` as row objects."""
-    return decode_batch(message, token_range).to_rows()
+    return decode_batch(message, within).to_rows()
 
 
-def decode_batch(message: pb.RowColumns, token_range: TokenRange) -> RowBatch:
-    """Decode a chunk of rows, and validate it against its digest, the token range and the limits of the protocol.
+def decode_batch(message: pb.RowColumns, within: TokenSet) -> RowBatch:
+    """Decode a chunk of rows, and validate it against its digest, the tokens ``within`` and the limits of the protocol.
 
     Returns:
         The rows, in token order.
@@ -355,8 +383,8 @@ def decode_batch(message: pb.RowColumns, token_range: TokenRange) -> RowBatch:
     parts = [content[start:end] for start, end in pairwise([0, *end_offsets])]
     keys, values = parts[:count], parts[count:]
     tokens = np.fromiter(map(hashing.token_of, keys), np.uint64, count)
-    if not ((tokens[1:] >= tokens[:-1]).all() and token_range.contains_each(tokens).all()):
-        raise PeerMessageError(f"invalid chunk: a row is out of order or outside the range {token_range}")
+    if not ((tokens[1:] >= tokens[:-1]).all() and within.contains_each(tokens).all()):
+        raise PeerMessageError(f"invalid chunk: a row is out of order or outside the range {within}")
     if len(set(keys)) != count:
         raise PeerMessageError("invalid chunk: it contains a duplicate key")
     headers = RowDigests(tokens, versions, hashing.row_digests(keys, versions, tombstone_flags, values))
@@ -379,7 +407,7 @@ def decode_skipped(message: pb.SkippedRows, transfer_tokens: Collection[int]) ->
     """Decode and validate the rows that a peer skipped in the transfer of ``transfer_tokens``."""
     if not message.ByteSize():
         return SkippedRows()
-    tokens = set(decode_tokens(message.tokens, TokenRange.full()).tolist())
+    tokens = set(decode_tokens(message.tokens, ALL_TOKENS).tolist())
     if not tokens.issubset(transfer_tokens):
         raise PeerMessageError("the response skips rows that were not part of the transfer")
     if not 0 < len(message.listed) <= SKIPPED_ROWS_LISTED_MAX or not all(

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from effort import scale_for_soak
 
-from antientropy import RepairMode, TokenRange
+from antientropy import RepairMode
 from antientropy.core.repair import (
     LOCAL,
     Compare,
@@ -23,7 +23,7 @@ from antientropy.core.repair import (
 )
 from antientropy.core.rows import RowDigests
 from antientropy.core.sync_plan import Difference, RepairPlan, RowStates, difference
-from antientropy.core.tokens import TOKEN_MAX
+from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX
 
 #: The (version, content) of each key. A key is a pair of a token and a number, so that keys can share a token.
 Rows = dict[tuple[int, int], tuple[int, int]]
@@ -64,7 +64,7 @@ class Model:
         self.known_cut_links: set[tuple[str, str]] = set()
         self.bad_tokens = {rng.choice(self.keys)[0]} if self.has_bad_rows else set()
         version_at = rng.choice([int, None])
-        self.session = SessionStateMachine(TokenRange.full(), peers, self.mode, version_at, self.known_cut_links)
+        self.session = SessionStateMachine(ALL_TOKENS, peers, self.mode, version_at, self.known_cut_links)
         self.snapshots = list(self.start)
 
     def write(self, key: tuple[int, int], row: tuple[int, int]) -> None:

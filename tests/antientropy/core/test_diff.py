@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
@@ -23,7 +23,16 @@ from antientropy.core.modes import Strategy
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import SketchBank, Symbols, mix
 from antientropy.core.sync_plan import Difference, difference
-from antientropy.core.tokens import TOKEN_MAX, TokenRange
+from antientropy.core.tokens import (
+    ALL_TOKENS,
+    BUCKET_BITS,
+    BUCKET_LEVEL,
+    TOKEN_MAX,
+    TokenRange,
+    TokenSet,
+    clip_ranges,
+    ranges_for_nodes,
+)
 from antientropy.errors import PeerMessageError
 
 STRATEGIES = list(Strategy)
@@ -34,7 +43,7 @@ class Replica:
     """An in-memory replica, restricted to one token range."""
 
     all_rows: RowDigests
-    token_range: TokenRange = field(default_factory=TokenRange.full)
+    tokens: TokenSet = ALL_TOKENS
     depth: int | None = None
     epoch: int = 1
     chunk_rows: int = 16_384
@@ -43,18 +52,18 @@ class Replica:
         order = np.lexsort((self.all_rows.versions, self.all_rows.tokens))
         self.all_rows = self.all_rows.take(order)
         tree = HashTree.build(self.all_rows, self.depth)
-        self.tree = tree.copy_range(self.token_range)
-        self.tree.trim(self.token_range, self.read(tree.edges(self.token_range)))
+        self.tree = tree.copy_tokens(self.tokens)
+        self.tree.trim(self.tokens, self.read(self.tokens.find_edges(tree.depth)))
         bank = SketchBank.build(self.all_rows, self.epoch)
-        self.sketch = bank.copy_range(self.token_range)
-        self.sketch.trim(self.token_range, self.read(bank.edges(self.token_range)))
+        self.sketch = bank.copy_tokens(self.tokens)
+        self.sketch.trim(self.tokens, self.read(self.tokens.find_edges(BUCKET_LEVEL)))
 
     def read(self, ranges: Sequence[TokenRange]) -> RowDigests:
         return RowDigests.concatenate([*self.digests(ranges)])
 
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
         tokens = self.all_rows.tokens
-        for token_range in ranges:
+        for token_range in self.tokens.clip(ranges):
             first = int(np.searchsorted(tokens, np.uint64(token_range.first)))
             last = int(np.searchsorted(tokens, np.uint64(token_range.last), "right"))
             for start in range(first, last, self.chunk_rows):
@@ -62,7 +71,7 @@ class Replica:
 
     @property
     def rows(self) -> RowDigests:
-        return self.read([self.token_range])
+        return self.read(self.tokens.ranges)
 
 
 def make_random_rows(count: int, seed: int) -> RowDigests:
@@ -132,20 +141,26 @@ def test_every_strategy_matches_brute_force(strategy: Strategy, share: float) ->
     st.sampled_from(STRATEGIES),
     st.tuples(st.integers(0, TOKEN_MAX), st.integers(0, TOKEN_MAX), st.booleans()),
     st.tuples(st.sampled_from([None, 1, 2, 3]), st.sampled_from([None, 1, 2, 4])),
+    st.one_of(st.just(0), st.binary(min_size=32, max_size=32).map(int.from_bytes)),
 )
 @settings(max_examples=scale_for_soak(50), deadline=None)
-def test_diff_matches_brute_force_for_any_rows_and_range(
+def test_diff_matches_brute_force_for_any_rows_and_tokens(
     seed: int,
     count: int,
     share: float,
     strategy: Strategy,
     bounds: tuple[int, int, bool],
     depths: tuple[int | None, int | None],
+    gaps: int,
 ) -> None:
     token_range = TokenRange.full() if bounds[2] else TokenRange(min(bounds[:2]), max(bounds[:2]))
     local_rows, remote_rows = make_diverged_rows(count, seed, share)
-    local = Replica(local_rows, token_range, depth=depths[0], chunk_rows=50)
-    remote = Replica(remote_rows, token_range, depth=depths[1], chunk_rows=70)
+    parts = ranges_for_nodes(
+        BUCKET_BITS, np.array([bucket for bucket in range(256) if not gaps >> bucket & 1], np.int64)
+    )
+    tokens = TokenSet.of(*clip_ranges(parts, token_range) or [token_range])
+    local = Replica(local_rows, tokens, depth=depths[0], chunk_rows=50)
+    remote = Replica(remote_rows, tokens, depth=depths[1], chunk_rows=70)
     assert_matches_brute_force(local, remote, search(local, remote, strategy))
 
 
@@ -338,7 +353,7 @@ def test_undecodable_symbols_fall_back_to_another_strategy(strategy: Strategy, m
 def test_items_that_contradict_local_rows_are_discarded(forgery: str) -> None:
     """The search falls back to tree descent if forged symbols decode to items that contradict the local rows."""
     local, remote = (Replica(rows) for rows in make_diverged_rows(2_000, 5, 0.001))
-    forged = remote.sketch.copy_range(TokenRange.full())
+    forged = remote.sketch.copy_tokens(ALL_TOKENS)
     if forgery == "nonexistent local row":
         unknown_row = make_random_rows(1, 99)
         forged.apply_changes(unknown_row.tokens, unknown_row.versions, np.array([-1], np.int8))

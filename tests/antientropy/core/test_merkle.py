@@ -13,7 +13,16 @@ from numpy.typing import NDArray
 from antientropy.core import hashing
 from antientropy.core.merkle import EMPTY_ROOT, HashTree, choose_depth, is_too_shallow
 from antientropy.core.rows import Changes, Row, RowDigests
-from antientropy.core.tokens import TOKEN_MAX, TokenRange, node_range, node_span, ranges_for_nodes
+from antientropy.core.tokens import (
+    TOKEN_MAX,
+    TokenRange,
+    TokenSet,
+    clip_ranges,
+    find_edges,
+    node_range,
+    node_span,
+    ranges_for_nodes,
+)
 
 rows_strategy = st.lists(
     st.builds(
@@ -118,11 +127,11 @@ def test_removing_all_rows_gives_an_empty_tree() -> None:
 def test_trimmed_tree_equals_tree_built_from_rows_in_range(rows: list[Row], depth: int, one: int, other: int) -> None:
     token_range = TokenRange(min(one, other), max(one, other))
     tree = HashTree.build(to_digests(rows), depth)
-    edges = tree.edges(token_range)
+    edges = find_edges(token_range, depth)
     edge_rows = to_sorted_digests([row for row in rows if any(part.contains(row.token) for part in edges)])
     expected = HashTree.build(to_digests([row for row in rows if token_range.contains(row.token)]), depth)
-    trimmed_tree = tree.copy_range(token_range)
-    trimmed_tree.trim(token_range, edge_rows)
+    trimmed_tree = tree.copy_tokens(TokenSet.of(token_range))
+    trimmed_tree.trim(TokenSet.of(token_range), edge_rows)
     assert trimmed_tree.equals(expected)
     assert len(edges) <= 2
 
@@ -189,13 +198,13 @@ def test_node_of_a_token_contains_that_token(token: int, level: int) -> None:
 def test_adjacent_nodes_merge_into_one_range() -> None:
     indices = np.array([0, 1, 2, 7, 15], np.int64)
     within = TokenRange(5, TOKEN_MAX - 1)
-    assert ranges_for_nodes(4, indices, within) == [
+    assert clip_ranges(ranges_for_nodes(4, indices), within) == [
         TokenRange(5, node_range(1, 2).last),
         node_range(1, 7),
         TokenRange(node_range(1, 15).first, TOKEN_MAX - 1),
     ]
-    assert ranges_for_nodes(4, np.empty(0, np.int64), within) == []
-    assert ranges_for_nodes(4, indices[:1], TokenRange(TOKEN_MAX, TOKEN_MAX)) == []
+    assert ranges_for_nodes(4, np.empty(0, np.int64)) == []
+    assert clip_ranges(ranges_for_nodes(4, indices[:1]), TokenRange(TOKEN_MAX, TOKEN_MAX)) == []
 
 
 @pytest.mark.parametrize(("first", "last"), [(2, 1), (-1, 5), (0, 2**64)])

@@ -24,6 +24,7 @@ from antientropy.core.repair import (
 )
 from antientropy.core.rows import RowDigests
 from antientropy.core.sync_plan import difference
+from antientropy.core.tokens import ALL_TOKENS
 
 FULL = TokenRange.full()
 
@@ -65,16 +66,16 @@ def run_searches(session: SessionStateMachine, diff_result: DiffResult, now: flo
 
 
 def test_equal_replicas_finish_after_one_comparison() -> None:
-    session = SessionStateMachine(FULL, ["b", "c"])
+    session = SessionStateMachine(ALL_TOKENS, ["b", "c"])
     assert session.next_step(0.0) == Compare(("b", "c"))
     for peer in ("b", "c"):
         session.record_comparison(peer, equal=True)
     assert session.next_step(0.0) == Finish()
-    assert (session.pairs_equal, session.rows_differing) == (2, 0)
+    assert (session.pairs_equal, session.differences[FULL].rows) == (2, 0)
 
 
 def test_rows_are_streamed_once_and_all_peers_are_compared_again() -> None:
-    session = SessionStateMachine(FULL, ["b", "c"])
+    session = SessionStateMachine(ALL_TOKENS, ["b", "c"])
     session.next_step(0.0)
     session.record_comparison("b", equal=True)
     session.record_comparison("c", equal=False)
@@ -90,11 +91,11 @@ def test_rows_are_streamed_once_and_all_peers_are_compared_again() -> None:
     for peer in ("b", "c"):
         session.record_comparison(peer, equal=True)
     assert session.next_step(0.0) == Finish()
-    assert (session.pairs_equal, session.rows_differing) == (1, 2)
+    assert (session.pairs_equal, session.differences[FULL].rows) == (1, 2)
 
 
 def test_failed_peer_is_skipped() -> None:
-    session = SessionStateMachine(FULL, ["b", "c"])
+    session = SessionStateMachine(ALL_TOKENS, ["b", "c"])
     session.mark_failed("b", "cannot be reached")
     assert session.next_step(0.0) == Compare(("c",))
     session.mark_failed("c", "is full")
@@ -103,7 +104,7 @@ def test_failed_peer_is_skipped() -> None:
 
 
 def test_peer_that_lost_its_session_is_retried_a_limited_number_of_times() -> None:
-    session = SessionStateMachine(FULL, ["b", "c"])
+    session = SessionStateMachine(ALL_TOKENS, ["b", "c"])
     for _ in range(PEER_RETRIES_MAX):
         assert isinstance(run_unequal_pass(session, make_diff_result({}, {1: 1})), Stream)
         # Several transfers may report the same restart.
@@ -125,7 +126,7 @@ def test_peer_that_lost_its_session_is_retried_a_limited_number_of_times() -> No
     ],
 )
 def test_inconsistent_hashes_are_rebuilt_once(diff_result: DiffResult, reason: str) -> None:
-    session = SessionStateMachine(FULL, ["b"])
+    session = SessionStateMachine(ALL_TOKENS, ["b"])
     rebuilds = []
     while not isinstance(step := run_unequal_pass(session, diff_result), Finish):
         if isinstance(step, Rebuild):
@@ -138,7 +139,7 @@ def test_inconsistent_hashes_are_rebuilt_once(diff_result: DiffResult, reason: s
 
 
 def test_undelivered_rows_do_not_trigger_a_rebuild() -> None:
-    session = SessionStateMachine(FULL, ["b"])
+    session = SessionStateMachine(ALL_TOKENS, ["b"])
     for _ in range(4):
         assert isinstance(run_unequal_pass(session, make_diff_result({1: 1}, {1: 2})), Stream)
         session.record_streamed(all_delivered=False)
@@ -148,7 +149,7 @@ def test_undelivered_rows_do_not_trigger_a_rebuild() -> None:
 def test_later_passes_cover_the_rest_of_a_large_difference(monkeypatch: pytest.MonkeyPatch) -> None:
     """Passes that make progress do not count toward the limit, so a range of any size can be repaired."""
     monkeypatch.setattr(limits, "PASSES_MAX", 2)
-    session = SessionStateMachine(FULL, ["b"])
+    session = SessionStateMachine(ALL_TOKENS, ["b"])
     rows = dict.fromkeys(range(100), 1)
     local_rows: dict[int, int] = {}
     for last in range(9, 100, 10):
@@ -160,23 +161,23 @@ def test_later_passes_cover_the_rest_of_a_large_difference(monkeypatch: pytest.M
     session.next_step(0.0)
     session.record_comparison("b", equal=True)
     assert session.next_step(0.0) == Finish()
-    assert session.rows_differing == 100
+    assert session.differences[FULL].rows == 100
 
 
 def test_session_is_incomplete_if_part_of_the_range_was_not_searched() -> None:
-    session = SessionStateMachine(FULL, ["b"], RepairMode.PREVIEW)
+    session = SessionStateMachine(ALL_TOKENS, ["b"], RepairMode.PREVIEW)
     step = run_unequal_pass(session, make_diff_result({}, {1: 1, 50: 1}, complete_to=9))
     assert isinstance(step, Finish)
     assert not step.complete
-    assert session.rows_differing == 1
+    assert session.differences[FULL].rows == 1
 
 
 def test_recent_rows_are_streamed_after_a_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    session = SessionStateMachine(FULL, ["b"], version_at=int)
+    session = SessionStateMachine(ALL_TOKENS, ["b"], version_at=int)
     step = run_unequal_pass(session, make_diff_result({}, {1: 50, 2: 99}), now=100.0)
     assert isinstance(step, Stream), "version 99 should be streamed because it is older than the 0.5 s in-flight window"
     monkeypatch.setattr(limits, "IN_FLIGHT_SECONDS", 5)
-    session = SessionStateMachine(FULL, ["b"], version_at=int)
+    session = SessionStateMachine(ALL_TOKENS, ["b"], version_at=int)
     stream = run_unequal_pass(session, make_diff_result({}, {1: 50, 2: 99}), now=100.0)
     assert isinstance(stream, Stream)
     assert stream.plan.tokens.tolist() == [1]
@@ -188,7 +189,7 @@ def test_recent_rows_are_streamed_after_a_wait(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_writes_after_the_baseline_are_neither_streamed_nor_counted() -> None:
-    session = SessionStateMachine(FULL, ["b"], version_at=int)
+    session = SessionStateMachine(ALL_TOKENS, ["b"], version_at=int)
     assert run_unequal_pass(session, make_diff_result({}, {1: 101}), now=100.0) == Wait(0.5)
     step = run_unequal_pass(session, make_diff_result({1: 101}, {1: 101, 2: 101}), now=100.5)
     assert isinstance(step, Finish)
@@ -199,14 +200,14 @@ def test_writes_after_the_baseline_are_neither_streamed_nor_counted() -> None:
 
 
 def test_row_from_a_clock_that_is_ahead_is_deferred_only_once() -> None:
-    session = SessionStateMachine(FULL, ["b"], version_at=int)
+    session = SessionStateMachine(ALL_TOKENS, ["b"], version_at=int)
     assert run_unequal_pass(session, make_diff_result({}, {1: 130}), now=100.0) == Wait(0.5)
     assert isinstance(run_unequal_pass(session, make_diff_result({}, {1: 130}), now=100.5), Stream)
 
 
 def test_remaining_old_differences_make_the_session_incomplete(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PASSES_MAX", 1)
-    session = SessionStateMachine(FULL, ["b"], version_at=int)
+    session = SessionStateMachine(ALL_TOKENS, ["b"], version_at=int)
     assert isinstance(run_unequal_pass(session, make_diff_result({}, {1: 1}), now=100.0), Stream)
     session.record_streamed(all_delivered=True)
     step = run_unequal_pass(session, make_diff_result({}, {2: 1}), now=100.0)
@@ -216,7 +217,7 @@ def test_remaining_old_differences_make_the_session_incomplete(monkeypatch: pyte
 
 
 def test_session_searches_with_digests_before_finishing() -> None:
-    session = SessionStateMachine(FULL, ["b"], version_at=int)
+    session = SessionStateMachine(ALL_TOKENS, ["b"], version_at=int)
     session.next_step(100.0)
     session.record_comparison("b", equal=False)
     assert session.next_step(100.0) == Locate(("b",), with_digests=False)
@@ -225,7 +226,7 @@ def test_session_searches_with_digests_before_finishing() -> None:
 
 
 def test_pull_finishes_when_the_coordinator_has_all_rows() -> None:
-    session = SessionStateMachine(FULL, ["b"], RepairMode.PULL)
+    session = SessionStateMachine(ALL_TOKENS, ["b"], RepairMode.PULL)
     stream = run_unequal_pass(session, make_diff_result({1: 1}, {2: 1}))
     assert isinstance(stream, Stream)
     assert [(transfer.source, transfer.target) for transfer in stream.plan.transfers] == [(1, 0)]
@@ -238,7 +239,7 @@ def test_pull_finishes_when_the_coordinator_has_all_rows() -> None:
 @settings(max_examples=scale_for_soak(60), deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(1, 4), st.sampled_from(RepairMode))
 def test_session_terminates_for_any_peer_replies(rng: random.Random, peers: int, mode: RepairMode) -> None:
-    session = SessionStateMachine(FULL, [f"p{number}" for number in range(peers)], mode, version_at=int)
+    session = SessionStateMachine(ALL_TOKENS, [f"p{number}" for number in range(peers)], mode, version_at=int)
     now = 100.0
     for _ in range(100):
         now += rng.random()

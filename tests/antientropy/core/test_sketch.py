@@ -20,7 +20,7 @@ from antientropy.core.sketch import (
     walk,
     walk_all,
 )
-from antientropy.core.tokens import TokenRange, bucket_of
+from antientropy.core.tokens import ALL_TOKENS, BUCKET_LEVEL, TokenRange, TokenSet, bucket_of, find_edges
 
 
 def make_rows(count: int, seed: int = 1, *, first: int = 0, last: int = 2**64 - 1) -> RowDigests:
@@ -71,7 +71,7 @@ def test_bank_is_independent_of_how_it_was_built() -> None:
         incremental.apply_changes(rows.tokens[batch], rows.versions[batch], np.ones(len(batch), np.int8))
     assert incremental.equals(reference)
     extra = make_rows(500, seed=9)
-    extended = incremental.copy_range(TokenRange.full())
+    extended = incremental.copy_tokens(ALL_TOKENS)
     extended.apply_changes(extra.tokens, extra.versions, np.ones(500, np.int8))
     assert not extended.equals(reference)
     extended.apply_changes(extra.tokens, extra.versions, np.full(500, -1, np.int8))
@@ -123,15 +123,15 @@ def test_symbols_outside_the_bank_are_rejected(
 def test_restricted_bank_equals_bank_built_from_rows_in_range(one: int, other: int) -> None:
     token_range = TokenRange(min(one, other), max(one, other))
     rows = make_rows(1_000)
-    edges = SketchBank.edges(token_range)
+    edges = find_edges(token_range, BUCKET_LEVEL)
     assert len(edges) <= 2
 
     def select_rows(part: TokenRange) -> RowDigests:
         return rows.take((rows.tokens >= np.uint64(part.first)) & (rows.tokens <= np.uint64(part.last)))
 
     bank = SketchBank.build(rows, 1)
-    restricted = bank.copy_range(token_range)
-    restricted.trim(token_range, RowDigests.concatenate([select_rows(part) for part in edges]))
+    restricted = bank.copy_tokens(TokenSet.of(token_range))
+    restricted.trim(TokenSet.of(token_range), RowDigests.concatenate([select_rows(part) for part in edges]))
     assert restricted.equals(SketchBank.build(select_rows(token_range), 1))
     assert bank.equals(SketchBank.build(rows, 1))
 

@@ -7,7 +7,14 @@ import pytest
 
 from antientropy.core import tombstones
 from antientropy.core.rows import RowDigests
-from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TOKEN_MAX, TokenRange, node_range
+from antientropy.core.tokens import (
+    BUCKET_LEVEL,
+    BUCKETS,
+    TOKEN_MAX,
+    TokenRange,
+    node_range,
+    overlapping_buckets,
+)
 from antientropy.core.tombstones import Confirmation, RepairLedger, Versions, Watermarks
 
 FULL = TokenRange.full()
@@ -68,7 +75,7 @@ def test_write_fence_in_the_future_is_lowered_but_not_below_a_confirmed_repair(
 
 def test_combined_watermarks_ignore_the_repaired_watermark_of_a_stale_replica() -> None:
     replicas = [repaired_as_of(30, 10), repaired_as_of(20), repaired_as_of(9)]
-    shared = tombstones.combine(replicas, tombstones.overlapping_buckets(node_range(BUCKET_LEVEL, 3)))
+    shared = tombstones.combine(replicas, overlapping_buckets(node_range(BUCKET_LEVEL, 3)))
     assert (shared.repaired == make_versions(b3=20)).all()
     assert (shared.purge_watermarks == make_versions(b3=10)).all()
     assert [one.find_stale_buckets(shared, ALL).any() for one in replicas] == [False, False, True]

@@ -13,7 +13,7 @@ from repair_cluster import FULL, Cluster, Node, Store, grpc_cluster, make_rows, 
 
 from antientropy import LmdbRowStore, MemoryRowStore, RepairConfig, RepairState, ReplicatedRange, Row, limits
 from antientropy.core import tombstones
-from antientropy.core.tokens import BUCKET_LEVEL, node_range
+from antientropy.core.tokens import ALL_TOKENS, BUCKET_LEVEL, TokenSet, node_range
 from antientropy.errors import PeerError, RangeLeasedError, RepairRequestError, ServiceStoppedError, StaleReplicaError
 from antientropy.repair.rpc import codec
 from antientropy.testing.store_contract import sort_rows
@@ -170,15 +170,15 @@ async def test_no_repair_includes_the_receiver_while_rows_are_in_flight(monkeypa
 async def test_a_copy_waits_for_an_open_session(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(fill(ROWS[:50]), MemoryRowStore()) as cluster:
         leases = cluster[1].service.peer_service
-        assert leases.acquire_lease("kv", node_range(BUCKET_LEVEL, 3), 1) is None
+        assert leases.acquire_lease("kv", TokenSet.of(node_range(BUCKET_LEVEL, 3)), 1) is None
         copy = start_copy(cluster)
         await wait_until(lambda: leases.is_leased("kv", node_range(BUCKET_LEVEL, 4)))
-        assert leases.acquire_lease("kv", node_range(BUCKET_LEVEL, 4), 2) is not None
+        assert leases.acquire_lease("kv", TokenSet.of(node_range(BUCKET_LEVEL, 4)), 2) is not None
         leases.release_lease(1)
         await copy
         assert cluster.is_converged()
         monkeypatch.setattr(limits, "LEASE_WAIT_SECONDS", 0.05)
-        assert leases.acquire_lease("kv", FULL, 3) is None
+        assert leases.acquire_lease("kv", ALL_TOKENS, 3) is None
         with pytest.raises(RangeLeasedError):
             await start_copy(cluster)
 

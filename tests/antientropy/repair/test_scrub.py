@@ -25,6 +25,7 @@ from antientropy import (
     TokenRange,
 )
 from antientropy.core.rows import Changes
+from antientropy.core.tokens import ALL_TOKENS
 from antientropy.errors import RequestError
 from antientropy.repair.maintenance import scrub_bucket, scrub_next_bucket
 from antientropy.replica.indexed import Replica
@@ -55,12 +56,12 @@ def test_index_drift_is_reported_and_fixed_by_rebuild(drift: Callable[[Replica],
     store, bucket = MemoryRowStore(), ROWS[5].token >> 56
     with Replica(store, tree_depth=depth) as replica:
         store.apply(ROWS)
-        expected_root = replica.root(FULL)
+        expected_root = replica.root(ALL_TOKENS)
         drift(replica)
         report = scrub_bucket(replica, bucket)
         assert report.has_drifted
         replica.rebuild().result(20)
-        assert replica.root(FULL) == expected_root
+        assert replica.root(ALL_TOKENS) == expected_root
         assert not scrub_bucket(replica, bucket).has_drifted
 
 

@@ -13,6 +13,7 @@ import pytest
 from antientropy import LmdbRowStore, MemoryRowStore, Row, TokenRange
 from antientropy.core.index import Index
 from antientropy.core.rows import RowDigests
+from antientropy.core.tokens import ALL_TOKENS
 from antientropy.replica import indexed
 from antientropy.replica.indexed import Replica
 from antientropy.stores.base import RowReader, RowStore
@@ -73,7 +74,7 @@ def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Row
 
 def assert_index_matches_rows(replica: Replica) -> None:
     """Assert that the replica's index equals one built from scratch from its rows."""
-    snapshot = replica.snapshot(FULL)
+    snapshot = replica.snapshot(ALL_TOKENS)
     expected = Index.empty(snapshot.tree.depth, snapshot.epoch)
     for part in snapshot.digests([FULL]):
         expected.add_rows(part)

@@ -21,7 +21,7 @@ from antientropy.core.index import Index
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.rows import RowDigests
 from antientropy.core.skipped_rows import SkippedRows
-from antientropy.core.tokens import TOKEN_MAX, node_range
+from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, TokenSet, node_range
 from antientropy.core.tombstones import find_expired
 from antientropy.errors import StoreClosedError
 from antientropy.limits import PENDING_CHANGES_MAX
@@ -87,7 +87,7 @@ def assert_index_matches_rows(
     """Assert that the snapshot and root of an idle store match its rows."""
     assert isinstance(replica.store, MemoryRowStore | LmdbRowStore)
     rows = scan_digests(replica.store, token_range, purge_watermarks)
-    snapshot = replica.snapshot(token_range, purge_watermarks)
+    snapshot = replica.snapshot(TokenSet.of(token_range), purge_watermarks)
     try:
         expected = build_index(rows, snapshot)
         assert snapshot.tree.equals(expected.tree)
@@ -95,7 +95,7 @@ def assert_index_matches_rows(
         actual = read_digests(snapshot)
         assert actual.tokens.tolist() == rows.tokens.tolist()
         assert actual.digests.tolist() == rows.digests.tolist()
-        assert snapshot.root == replica.root(token_range, purge_watermarks) == expected.tree.root
+        assert snapshot.root == replica.root(TokenSet.of(token_range), purge_watermarks) == expected.tree.root
         streamed_rows = list(read_rows(replica.store, np.unique(rows.tokens).tolist(), SkippedRows(), purge_watermarks))
         assert sorted(row.digest for row in streamed_rows) == sorted(
             high.to_bytes(8, "big") + low.to_bytes(8, "big") for high, low in rows.digests.tolist()
@@ -155,7 +155,7 @@ def test_index_matches_rows(
         assert_index_matches_rows(replica, part, purge_watermarks)
         store.purge(purge_watermarks, 1_000)
         assert_index_matches_rows(replica)
-        assert replica.root(FULL, purge_watermarks) == replica.root(FULL)
+        assert replica.root(ALL_TOKENS, purge_watermarks) == replica.root(ALL_TOKENS)
         assert replica.epoch == epoch
     store.close()
 
@@ -163,10 +163,10 @@ def test_index_matches_rows(
 def test_snapshot_is_isolated_from_later_writes(store: Store) -> None:
     store.apply(make_rows(500))
     with Replica(store) as replica:
-        before = replica.root(FULL)
-        snapshot = replica.snapshot(FULL)
+        before = replica.root(ALL_TOKENS)
+        snapshot = replica.snapshot(ALL_TOKENS)
         store.apply(make_rows(100, version=2))
-        assert snapshot.root == before != replica.root(FULL)
+        assert snapshot.root == before != replica.root(ALL_TOKENS)
         assert build_index(read_digests(snapshot), snapshot).equals(snapshot.index)
         snapshot.close()
         with pytest.raises(StoreClosedError):
@@ -178,8 +178,8 @@ def test_snapshot_excludes_rows_outside_its_range(store: Store) -> None:
     store.apply(rows)
     part = TokenRange(rows[50].token, rows[99].token)
     with Replica(store) as replica:
-        snapshot = replica.snapshot(part)
-        assert snapshot.token_range == part
+        snapshot = replica.snapshot(TokenSet.of(part))
+        assert snapshot.tokens.span == part
         assert len(read_digests(snapshot, FULL)) == 50
         snapshot.close()
 
@@ -189,7 +189,7 @@ def test_tree_deepens_as_rows_are_added(store: Store) -> None:
         assert replica.tree_depth == 1
         for start in range(0, 5_000, 500):
             store.apply(make_rows(500, first=start))
-            replica.root(FULL)
+            replica.root(ALL_TOKENS)
         wait_until(lambda: replica.tree_depth == 2)
         assert_index_matches_rows(replica)
 
@@ -210,10 +210,10 @@ def test_writer_applies_pending_changes_above_the_limit(store: Store, monkeypatc
 def test_epoch_of_a_rebuild_is_persisted(store: Store) -> None:
     store.apply(make_rows(300))
     with Replica(store) as replica:
-        before = replica.root(FULL)
+        before = replica.root(ALL_TOKENS)
         replica.rebuild(epoch=7).result()
         assert replica.epoch == 7
-        after = replica.root(FULL)
+        after = replica.root(ALL_TOKENS)
         assert after.count == before.count
         assert after.digest != before.digest
         assert_index_matches_rows(replica)
@@ -222,7 +222,7 @@ def test_epoch_of_a_rebuild_is_persisted(store: Store) -> None:
                 replica.rebuild(epoch=invalid_epoch)
     with Replica(store) as reopened:
         assert reopened.epoch == 7
-        assert reopened.root(FULL) == after
+        assert reopened.root(ALL_TOKENS) == after
 
 
 @pytest.mark.slow
@@ -245,7 +245,9 @@ def test_writes_continue_while_the_index_is_rebuilt(store: Store) -> None:
         try:
             for number in range(12):
                 rebuild_future = replica.rebuild(epoch=number, tree_depth=1 + number % 4)
-                snapshot = replica.snapshot(FULL if number % 2 else TokenRange(TOKEN_MAX // 7, TOKEN_MAX // 2))
+                snapshot = replica.snapshot(
+                    TokenSet.of(FULL if number % 2 else TokenRange(TOKEN_MAX // 7, TOKEN_MAX // 2))
+                )
                 assert build_index(read_digests(snapshot), snapshot).equals(snapshot.index)
                 snapshot.close()
                 rebuild_future.result()
@@ -280,17 +282,17 @@ def test_store_failure_aborts_a_rebuild_and_keeps_the_old_index(caplog: pytest.L
     store = FailingStore()
     store.apply(make_rows(50))
     with Replica(store) as replica:
-        before = replica.root(FULL)
+        before = replica.root(ALL_TOKENS)
         store.is_broken = True
         with pytest.raises(StoreError, match="simulated"):
             replica.rebuild(epoch=3).result()
         assert "rebuild" in caplog.text
         with pytest.raises(StoreError, match="simulated"):
-            replica.snapshot(FULL)
+            replica.snapshot(ALL_TOKENS)
         store.is_broken = False
         store.apply(make_rows(50, version=2))
         assert replica.epoch == 0
-        assert replica.root(FULL) != before
+        assert replica.root(ALL_TOKENS) != before
         assert_index_matches_rows(replica)
 
 
@@ -309,14 +311,14 @@ def test_open_can_be_retried_after_a_store_failure() -> None:
 def test_closed_replica_rejects_all_operations() -> None:
     store = MemoryRowStore()
     replica = Replica(store)
-    assert replica.root(FULL) == EMPTY_ROOT, "the replica should open on first use"
+    assert replica.root(ALL_TOKENS) == EMPTY_ROOT, "the replica should open on first use"
     replica.close()
     replica.close()
     store.apply(make_rows(1))
     operations: tuple[Callable[[], object], ...] = (
         replica.open,
-        lambda: replica.root(FULL),
-        lambda: replica.snapshot(FULL),
+        lambda: replica.root(ALL_TOKENS),
+        lambda: replica.snapshot(ALL_TOKENS),
         replica.rebuild,
         lambda: replica.epoch,
     )
@@ -345,12 +347,12 @@ def test_write_just_after_opening_a_reader_is_not_lost() -> None:
     with Replica(store) as replica:
         for version, part in ((5, FULL), (6, TokenRange(0, TOKEN_MAX - 1))):
             store.rows = iter(make_rows(50, version))
-            snapshot = replica.snapshot(part)
+            snapshot = replica.snapshot(TokenSet.of(part))
             assert build_index(read_digests(snapshot), snapshot).equals(snapshot.index)
             snapshot.close()
-            before = replica.root(part, purge_watermarks)
+            before = replica.root(TokenSet.of(part), purge_watermarks)
             store.rows = None
-            assert replica.root(part, purge_watermarks) != before
+            assert replica.root(TokenSet.of(part), purge_watermarks) != before
             assert_index_matches_rows(replica, part, purge_watermarks)
 
 

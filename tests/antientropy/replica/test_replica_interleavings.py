@@ -9,12 +9,12 @@ import pytest
 from interleaving import interleave
 
 from antientropy import MemoryRowStore, Row, TokenRange
+from antientropy.core.tokens import ALL_TOKENS, overlapping_buckets
 from antientropy.core.tombstones import (
     WATERMARK_KEYS,
     Confirmation,
     Watermarks,
     encode_versions,
-    overlapping_buckets,
     uniform_versions,
 )
 from antientropy.errors import StaleReplicaError, StoreClosedError
@@ -38,7 +38,7 @@ def test_row_that_is_written_just_after_the_first_scan_has_started_is_indexed(ri
 
     with interleave(store, "read", write, after=True):
         replica.open()
-    assert replica.root(FULL).count == 1
+    assert replica.root(ALL_TOKENS).count == 1
     replica.close()
 
 
@@ -60,7 +60,7 @@ CHANGES: dict[str, Callable[[WatermarkStore], object]] = {
     "renew": lambda watermarks: watermarks.renew(200, ALL),
     "admit": lambda watermarks: watermarks.admit(Watermarks(), ALL, local="here", remote="there"),
     "admit_session": lambda watermarks: watermarks.admit_session(
-        {"there": Watermarks()}, FULL, local="here", preview=False
+        {"there": Watermarks()}, ALL_TOKENS.buckets, local="here", preview=False
     ),
     "pardon": lambda watermarks: pardon(watermarks, 200),
     "lower_future_fences": lambda watermarks: watermarks.lower_future_fences(50, 40),
@@ -103,7 +103,7 @@ def test_snapshot_that_expires_as_a_read_starts_does_not_show_the_current_rows(m
         store.drop_range(FULL)
         return read(on_open)
 
-    with Replica(store) as replica, replica.snapshot(FULL) as snapshot:
+    with Replica(store) as replica, replica.snapshot(ALL_TOKENS) as snapshot:
         monkeypatch.setattr(store, "read", drop_and_read)
         with pytest.raises(StoreClosedError):
             list(snapshot.digests([FULL]))

@@ -15,7 +15,7 @@ from antientropy import LmdbRowStore, MemoryRowStore, Row, RowReader, TokenRange
 from antientropy.core import hashing, range_roots
 from antientropy.core.merkle import Root
 from antientropy.core.rows import RowDigests
-from antientropy.core.tokens import TOKEN_MAX, node_range
+from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, TokenSet, node_range
 from antientropy.limits import RANGES_PER_REPAIR_MAX
 from antientropy.replica.indexed import Replica
 
@@ -92,7 +92,7 @@ def test_buckets_need_no_rows_and_free_ranges_need_them_once(depth: int) -> None
         first_roots = replica.roots(ranges)
         fill(store, 2)
         assert replica.roots(ranges) != first_roots
-        replica.root(ranges[7])
+        replica.root(TokenSet.of(ranges[7]))
         assert store.reader_count == 1
 
 
@@ -106,7 +106,7 @@ def test_tombstones_are_read_only_while_some_may_have_expired_in_the_ranges() ->
         replica.roots(BUCKET_RANGES, watermarks - np.uint64(1))
         replica.roots(empty_buckets, watermarks)
         assert store.reader_count == 0
-        assert replica.root(TokenRange.full(), watermarks).count == 0
+        assert replica.root(ALL_TOKENS, watermarks).count == 0
         store.purge(watermarks, 1_000)
         for _ in range(3):
             replica.roots(BUCKET_RANGES, watermarks)

@@ -9,7 +9,7 @@ import pytest
 from antientropy import MemoryRowStore, Row, TokenRange
 from antientropy.core import hashing
 from antientropy.core.rows import RowDigests
-from antientropy.core.tokens import TOKEN_MAX
+from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, TokenSet
 from antientropy.errors import StoreClosedError
 from antientropy.replica import undo_log
 from antientropy.replica.indexed import Replica
@@ -33,8 +33,8 @@ def test_snapshot_is_unaffected_by_later_changes(seed: int, monkeypatch: pytest.
         store.apply(Row(b"%d" % rng.randrange(80), rng.randrange(9), b"%d" % rng.randrange(2)) for _ in range(30))
 
     write()
-    with Replica(store) as replica, replica.snapshot(random_ranges()[0]) as snapshot:
-        rows = [row for row in store.scan() if snapshot.token_range.contains(row.token)]
+    with Replica(store) as replica, replica.snapshot(TokenSet.of(random_ranges()[0])) as snapshot:
+        rows = [row for row in store.scan() if snapshot.tokens.span.contains(row.token)]
         for _ in range(6):
             write()
             store.drop_range(random_ranges()[0])
@@ -48,7 +48,7 @@ def test_snapshot_is_unaffected_by_later_changes(seed: int, monkeypatch: pytest.
 def test_snapshot_expires_instead_of_recording_without_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(undo_log, "SNAPSHOT_CHANGES_MAX", 1_000)
     store = MemoryRowStore()
-    with Replica(store) as replica, replica.snapshot(TokenRange.full()) as snapshot:
+    with Replica(store) as replica, replica.snapshot(ALL_TOKENS) as snapshot:
         store.apply(Row(b"%d" % number, 1, b"") for number in range(2_000))
         with pytest.raises(StoreClosedError, match="changes"):
             list(snapshot.digests([TokenRange.full()]))

@@ -10,6 +10,7 @@ import pytest
 
 from antientropy import MemoryRowStore, RepairConfig, Row, TokenRange
 from antientropy.core import tombstones
+from antientropy.core.tokens import overlapping_buckets
 from antientropy.core.tombstones import encode_versions, uniform_versions
 from antientropy.errors import PeerMessageError, StaleReplicaError, StoreCorruptError
 from antientropy.replica.watermarks import (
@@ -52,7 +53,7 @@ def make_peer(repaired: int, purged: int = 0) -> tombstones.Watermarks:
 
 
 def admit(watermarks: WatermarkStore, peer: tombstones.Watermarks, token_range: TokenRange = FULL) -> None:
-    watermarks.admit(peer, tombstones.overlapping_buckets(token_range), local="here", remote="there")
+    watermarks.admit(peer, overlapping_buckets(token_range), local="here", remote="there")
 
 
 @pytest.fixture
@@ -102,7 +103,7 @@ def test_bucket_that_was_given_up_starts_anew_once_it_is_empty(
     store.apply([ROW] * has_row, from_repair=True)
     watermarks.join(1, [FULL], 60)
     confirm(watermarks, 1, purged_below=10)
-    watermarks.renew(100, tombstones.overlapping_buckets(bucket_range(ROW_BUCKET, ROW_BUCKET)))
+    watermarks.renew(100, overlapping_buckets(bucket_range(ROW_BUCKET, ROW_BUCKET)))
     confirm(watermarks, 1)
     assert (read_bucket(store, ROW_BUCKET), read_bucket(store, 0)) == ((100, repaired, 10), (60, 60, 10))
     assert watermarks.read().is_confirmed[ROW_BUCKET] == has_row
@@ -275,7 +276,7 @@ def test_renewal_closes_the_snapshot_that_it_reads(
     store.apply([ROW])
     reader = Mock(wraps=store.read())
     monkeypatch.setattr(store, "read", lambda: reader)
-    watermarks.renew(100, tombstones.overlapping_buckets(FULL))
+    watermarks.renew(100, overlapping_buckets(FULL))
     reader.close.assert_called_once()
 
 
@@ -288,7 +289,7 @@ def test_enrolled_buckets_inherit_the_highest_watermarks_of_their_sponsors(
     watermarks.initialize(80)
     watermarks.join(1, [FULL], 80)
     confirm(watermarks, 1, purged_below=5)
-    enrolled = tombstones.overlapping_buckets(bucket_range(ROW_BUCKET, ROW_BUCKET))
+    enrolled = overlapping_buckets(bucket_range(ROW_BUCKET, ROW_BUCKET))
     watermarks.inherit([make(90, 20, 10), make(70, 30, 0)], enrolled)
     assert (read_bucket(store, ROW_BUCKET), read_bucket(store, ROW_BUCKET + 1)) == ((90, 90, 10), (80, 80, 5))
     watermarks.inherit([make(0, 0, 0)], enrolled)
@@ -300,7 +301,7 @@ def test_enrollment_discards_what_is_known_about_an_earlier_tenure(watermarks: W
     confirm(watermarks, 1)
     with pytest.raises(StaleReplicaError):
         admit(watermarks, make_peer(90, 90))
-    watermarks.inherit([make_peer(90, 90)], tombstones.overlapping_buckets(FULL))
+    watermarks.inherit([make_peer(90, 90)], overlapping_buckets(FULL))
     confirm(watermarks, 1)
     admit(watermarks, make_peer(90, 90))
     assert not watermarks.read().is_confirmed.any()
@@ -311,7 +312,9 @@ def test_session_rejects_a_stale_local_replica(store: MemoryRowStore, watermarks
     watermarks.join(1, [FULL], 100)
     confirm(watermarks, 1)
     with pytest.raises(StaleReplicaError, match="node1"):
-        watermarks.admit_session({"node2": make_peer(300, 200)}, bucket_range(0, 1), local="node1", preview=False)
+        watermarks.admit_session(
+            {"node2": make_peer(300, 200)}, overlapping_buckets(bucket_range(0, 1)), local="node1", preview=False
+        )
     assert (watermarks.take_stale_buckets(), read_bucket(store)) == ({0, 1}, (100, 100, 0))
 
 

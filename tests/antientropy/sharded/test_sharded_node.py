@@ -12,8 +12,9 @@ from unittest.mock import AsyncMock, patch
 import pytest
 from sharded_nodes import KEYS, ShardedCluster, back_up, fails_with, in_cluster
 
-from antientropy import ClusterError, ConfigError, MemoryRowStore, Row, ShardedNode
+from antientropy import ClusterError, ConfigError, MemoryRowStore, Row, SchedulerSettings, ShardedNode
 from antientropy.errors import StoreCorruptError
+from antientropy.repair.coordinator.session import RepairSession
 from antientropy.repair.rpc.memory import SERVICE_NAME
 from antientropy.sharded.core.placement import PARTITIONS, partition_of
 from antientropy.sharded.core.roster import PartitionState
@@ -64,6 +65,23 @@ async def test_growing_from_three_to_six_nodes_takes_few_calls(cluster: ShardedC
         await cluster.settle()
     services = [arguments[2] for arguments, _ in call.call_args_list + stream.call_args_list]
     assert 0 < services.count(SERVICE_NAME) <= 600
+    cluster.assert_rows_are_on_exactly_their_owners()
+
+
+@pytest.mark.slow
+@in_cluster
+async def test_returning_node_of_five_catches_up_in_one_session_per_replica_set(cluster: ShardedCluster) -> None:
+    cluster.schedule = SchedulerSettings()
+    await cluster.grow_and_fill(5)
+    await asyncio.sleep(30)
+    await cluster.kill(5)
+    await asyncio.sleep(15)
+    await cluster.write([b"missed%d" % number for number in range(1_000)])
+    with patch.object(RepairSession, "run", autospec=True, side_effect=RepairSession.run) as run_session:
+        await cluster.start(5)
+        stores = cluster.stores.values()
+        await cluster.wait_until(lambda: sum(store.row_count for store in stores) == 3 * len(cluster.truth))
+    assert 0 < run_session.call_count <= 10
     cluster.assert_rows_are_on_exactly_their_owners()
 
 

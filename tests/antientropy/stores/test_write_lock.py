@@ -12,7 +12,8 @@ from unittest.mock import Mock
 import pytest
 from interleaving import interleave
 
-from antientropy import LmdbRowStore, Row, StoreFullError, TokenRange
+from antientropy import LmdbRowStore, Row, StoreFullError
+from antientropy.core.tokens import ALL_TOKENS
 from antientropy.errors import StoreClosedError
 from antientropy.replica.indexed import Replica
 from antientropy.stores import write_lock
@@ -73,7 +74,7 @@ def test_repair_that_fills_the_store_does_not_break_it(tmp_path: Path) -> None:
         assert store.row_count < 2_000
         with suppress(StoreFullError):  # Whether a page is left depends on the size of the last slice.
             assert store.apply([Row(b"of the application", 2, b"y")]) == 1
-        assert replica.root(TokenRange.full()).count == store.row_count == len(store.scan())
+        assert replica.root(ALL_TOKENS).count == store.row_count == len(store.scan())
 
 
 def test_closing_the_store_aborts_a_pending_repair_write(tmp_path: Path) -> None:
@@ -98,5 +99,5 @@ def test_concurrent_repair_and_application_writes_stay_consistent(store: LmdbRow
         for future in futures:
             future.result()
         assert {row.version for row in store.scan()} == {12}
-        assert replica.root(TokenRange.full()).count == store.row_count == 300
+        assert replica.root(ALL_TOKENS).count == store.row_count == 300
         assert replica.verify_bucket(0)

@@ -37,6 +37,7 @@ from antientropy.core.diff.messages import LocateRequest, RowsRequest
 from antientropy.core.merkle import EMPTY_ROOT, Root
 from antientropy.core.rows import Row
 from antientropy.core.skipped_rows import SkippedRows
+from antientropy.core.tokens import ALL_TOKENS
 from antientropy.errors import PeerError, SessionLostError, StoreClosedError
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import PeerClient, compute_retry_delay
@@ -80,7 +81,7 @@ async def fetch_rows(client: PeerClient, rows: list[Row]) -> list[Row]:
 async def run_session(client: PeerClient, local: Node) -> None:
     """Run a full session (compare, locate, push, fetch, verify) and assert that both replicas end up equal."""
     response = await client.compare(local.root())
-    snapshot = local.replica.snapshot(FULL)
+    snapshot = local.replica.snapshot(ALL_TOKENS)
     try:
         locator = Locator(snapshot, remote_count=response.root_count)
         while (request := locator.next_request()) is not None:

@@ -54,7 +54,7 @@ from antientropy import (
 )
 from antientropy.core import hashing, tombstones
 from antientropy.core.modes import Strategy
-from antientropy.core.tokens import TOKEN_MAX
+from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX
 from antientropy.errors import RepairRequestError, RepairRunningError, UnknownKeyspaceError
 from antientropy.limits import DETAIL_LINES_MAX
 from antientropy.repair.rpc import codec
@@ -869,7 +869,7 @@ def make_lease_rejection(_request_count: int) -> pb.CompareResponse:
 def make_purge_response(version: int) -> pb.CompareResponse:
     versions = tombstones.uniform_versions(version)
     watermarks = tombstones.Watermarks(versions, versions, versions)
-    return pb.CompareResponse(watermarks=codec.encode_watermarks(watermarks, TokenRange.full()))
+    return pb.CompareResponse(watermarks=codec.encode_watermarks(watermarks, ALL_TOKENS.buckets))
 
 
 def make_epoch_response(epoch: int) -> pb.CompareResponse:

@@ -23,7 +23,7 @@ from repair_peers import (
 )
 
 from antientropy.core.merkle import EMPTY_ROOT, Root
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import TokenRange, TokenSet
 from antientropy.core.tombstones import uniform_versions
 from antientropy.limits import RANGES_PER_REPAIR_MAX
 from antientropy.repair.membership import ReplicatedRange
@@ -111,7 +111,7 @@ async def test_leased_range_and_other_hash_scheme_are_never_equal(peers: PeerNet
     entries = [make_validate_range(EMPTY_ROOT, REPLICAS, part) for part in QUARTERS[:2]]
     assert await validate(peers, remote, *entries, hash_scheme=2**32 - 1) == [Response.OUTCOME_UNEQUAL] * 2
     assert remote.replica.epoch == 0
-    remote.service.acquire_lease("kv", TokenRange(5, 9), peers.new_session_id())
+    remote.service.acquire_lease("kv", TokenSet.of(TokenRange(5, 9)), peers.new_session_id())
     assert await validate(peers, remote, *entries) == [Response.OUTCOME_UNEQUAL, Response.OUTCOME_EQUAL]
 
 

@@ -34,7 +34,7 @@ from antientropy.core.diff.locator import Locator
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.rows import Row
 from antientropy.core.sync_plan import Difference
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import ALL_TOKENS, TokenRange
 from antientropy.errors import PeerError, SessionLostError
 from antientropy.repair.membership import ReplicatedRange
 from antientropy.repair.rpc.client import PeerClient
@@ -59,7 +59,7 @@ def make_version(seconds_ago: float) -> int:
 
 async def locate_difference(client: PeerClient, local: Node, response: Any) -> Difference:
     """Run the locator and return the difference between the local node's rows and the peer's."""
-    snapshot = local.replica.snapshot(client._range)
+    snapshot = local.replica.snapshot(client._tokens)
     try:
         locator = Locator(snapshot, remote_count=response.root_count)
         while (request := locator.next_request()) is not None:
@@ -124,7 +124,7 @@ async def test_fetch_returns_current_rows_and_releases_the_snapshot(peers: PeerN
 async def test_node_rejects_other_coordinators_while_it_holds_lease(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)])
     session = peers.new_session_id()
-    assert remote.service.acquire_lease("kv", FULL, session) is None
+    assert remote.service.acquire_lease("kv", ALL_TOKENS, session) is None
     rejection = await expect_rejection(peers.make_client(remote).compare(EMPTY_ROOT))
     assert rejection.holder == remote.endpoint
     assert remote.service.renew_lease(session)
@@ -185,7 +185,7 @@ async def test_snapshots_are_limited(peers: PeerNetwork) -> None:
     other = peers.make_client(remote, token_range=TokenRange(LOWER_HALF.last + 1, FULL.last), owner="127.0.0.1:9002")
     rejection = await expect_rejection(other.compare(EMPTY_ROOT))
     assert rejection.kind is RejectionKind.BUSY
-    assert (await other.compare(remote.root(other._range))).equal
+    assert (await other.compare(remote.root(other._tokens.span))).equal
     await first.close_session()
     await other.compare(EMPTY_ROOT)
     assert remote.service.snapshot_count == 1

@@ -9,12 +9,13 @@ import numpy as np
 import pytest
 from google.protobuf.message import Message
 from raw_channels import add_member_port
-from repair_peers import FULL, PeerNetwork, make_compare_request, make_row, send_raw_request
+from repair_peers import PeerNetwork, make_compare_request, make_row, send_raw_request
 
 from antientropy.config import RepairConfig
 from antientropy.core.hashing import HASH_VERSION
 from antientropy.core.merkle import EMPTY_ROOT, Root
 from antientropy.core.rows import Row
+from antientropy.core.tokens import ALL_TOKENS
 from antientropy.errors import PeerError
 from antientropy.repair.models import RepairStatistics
 from antientropy.repair.rpc import codec
@@ -168,7 +169,7 @@ async def test_grpc_session_works_and_rejects_oversized_requests(peers: PeerNetw
         endpoint,
         transport.connect(endpoint),
         keyspace="kv",
-        token_range=FULL,
+        tokens=ALL_TOKENS,
         session=peers.new_session_id(),
         owner="127.0.0.1:9000",
         config=RepairConfig(rpc_timeout_seconds=5),

@@ -7,7 +7,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from antientropy.core.tokens import TOKEN_MAX, TokenRange
+from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, TokenRange, TokenSet
 from antientropy.limits import LEASE_AGE_SECONDS_MAX
 from antientropy.repair.participant.sessions import Lease, LeaseTable, new_session_id
 
@@ -18,7 +18,7 @@ LOWER, UPPER = TokenRange(0, 2**63 - 1), TokenRange(2**63, TOKEN_MAX)
 def acquire(
     table: LeaseTable, session: int, owner: str = "a:1", *, token_range: TokenRange = FULL, now: float = 0.0
 ) -> Lease | None:
-    return table.acquire("kv", token_range, owner=owner, session_id=session, now=now)
+    return table.acquire("kv", TokenSet.of(token_range), owner=owner, session_id=session, now=now)
 
 
 def test_overlapping_lease_is_denied_with_holder_and_expiry() -> None:
@@ -35,7 +35,7 @@ def test_disjoint_ranges_and_other_keyspaces_do_not_conflict() -> None:
     table = LeaseTable(15.0)
     acquire(table, 1, token_range=LOWER)
     assert acquire(table, 2, "b:1", token_range=UPPER) is None
-    assert table.acquire("other", FULL, owner="c:1", session_id=3, now=0.0) is None
+    assert table.acquire("other", ALL_TOKENS, owner="c:1", session_id=3, now=0.0) is None
     assert all(table.is_held(session, 0.0) for session in (1, 2, 3))
 
 
@@ -116,7 +116,7 @@ def test_active_leases_never_overlap(steps: list[tuple[str, int, str, int, int, 
         assert all(lease.expires_at <= now + 10.0 for lease in active_leases)
         for number, lease in enumerate(active_leases):
             assert all(
-                lease.token_range.intersection(other.token_range) is None for other in active_leases[number + 1 :]
+                lease.tokens.span.intersection(other.tokens.span) is None for other in active_leases[number + 1 :]
             )
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from antientropy.core.hashing import EMPTY_DIGEST
 from antientropy.core.merkle import Root
 from antientropy.core.rows import Row, RowBatch
-from antientropy.core.tokens import TOKEN_MAX, TokenRange
+from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, TokenRange, TokenSet, overlapping_buckets
 from antientropy.errors import PeerMessageError
 from antientropy.limits import (
     CHUNK_BYTES_MAX,
@@ -117,7 +117,8 @@ def test_root_digest_must_be_16_bytes_unless_count_is_zero() -> None:
 def test_purge_watermarks_round_trip_for_buckets_in_range(watermarks: list[int], token: int, other_token: int) -> None:
     token_range = TokenRange(min(token, other_token), max(token, other_token))
     decoded = codec.decode_purge_watermarks(
-        codec.encode_purge_watermarks(np.array(watermarks, np.uint64), token_range), token_range
+        codec.encode_purge_watermarks(np.array(watermarks, np.uint64), overlapping_buckets(token_range)),
+        overlapping_buckets(token_range),
     )
     first, last = token_range.first >> 56, token_range.last >> 56
     assert decoded[first : last + 1].tolist() == watermarks[first : last + 1]
@@ -126,16 +127,19 @@ def test_purge_watermarks_round_trip_for_buckets_in_range(watermarks: list[int],
 
 
 def test_uniform_purge_watermarks_are_compact_and_validated() -> None:
-    assert codec.encode_purge_watermarks(codec.NO_PURGE_WATERMARKS, FULL) == b""
+    assert codec.encode_purge_watermarks(codec.NO_PURGE_WATERMARKS, ALL_TOKENS.buckets) == b""
     uniform = np.full(256, 1_750_000_000_000 << 16, np.uint64)
-    assert len(codec.encode_purge_watermarks(uniform, FULL)) <= 7
+    assert len(codec.encode_purge_watermarks(uniform, ALL_TOKENS.buckets)) <= 7
     assert (
-        codec.decode_purge_watermarks(codec.encode_purge_watermarks(uniform, FULL), FULL).tolist() == uniform.tolist()
+        codec.decode_purge_watermarks(
+            codec.encode_purge_watermarks(uniform, ALL_TOKENS.buckets), ALL_TOKENS.buckets
+        ).tolist()
+        == uniform.tolist()
     )
     with pytest.raises(PeerMessageError, match="trailing"):
-        codec.decode_purge_watermarks(b"\x10\x05extra", FULL)
+        codec.decode_purge_watermarks(b"\x10\x05extra", ALL_TOKENS.buckets)
     with pytest.raises(PeerMessageError, match="version"):
-        codec.decode_purge_watermarks(b"\xff" + bytes(9), FULL)
+        codec.decode_purge_watermarks(b"\xff" + bytes(9), ALL_TOKENS.buckets)
 
 
 def test_whole_second_version_has_short_canonical_encoding() -> None:
@@ -179,12 +183,12 @@ def test_empty_or_overlong_endpoint_is_rejected(endpoint: str) -> None:
 )
 def test_invalid_tokens_are_rejected(tokens: list[int], match: str) -> None:
     with pytest.raises(PeerMessageError, match=match):
-        codec.decode_tokens(np.array(tokens, "<u8").tobytes(), TokenRange(1, 100))
+        codec.decode_tokens(np.array(tokens, "<u8").tobytes(), TokenSet.of(TokenRange(1, 100)))
 
 
 def test_truncated_tokens_are_rejected() -> None:
     with pytest.raises(PeerMessageError, match="tokens"):
-        codec.decode_tokens(bytes(9), FULL)
+        codec.decode_tokens(bytes(9), ALL_TOKENS)
 
 
 # --- rows ---
@@ -193,7 +197,7 @@ def test_truncated_tokens_are_rejected() -> None:
 @given(ROWS)
 def test_rows_round_trip(rows: list[Row]) -> None:
     rows = sort_by_token(rows)
-    assert codec.decode_rows(encode_chunk(rows), FULL) == rows
+    assert codec.decode_rows(encode_chunk(rows), ALL_TOKENS) == rows
 
 
 def test_chunks_respect_byte_and_row_limits() -> None:
@@ -202,7 +206,7 @@ def test_chunks_respect_byte_and_row_limits() -> None:
     for rows in (large, small):
         chunks = list(codec.encode_rows(iter(rows)))
         assert all(chunk.message.ByteSize() < CHUNK_BYTES_MAX for chunk in chunks)
-        assert [row for chunk in chunks for row in codec.decode_rows(chunk.message, FULL)] == rows
+        assert [row for chunk in chunks for row in codec.decode_rows(chunk.message, ALL_TOKENS)] == rows
     assert len(chunks) == 3
 
 
@@ -217,13 +221,13 @@ def test_any_corrupted_byte_in_chunk_is_detected() -> None:
             changed.CopyFrom(valid_chunk)
             setattr(changed, field, data[:offset] + bytes([data[offset] ^ 0x11]) + data[offset + 1 :])
             with pytest.raises(PeerMessageError):
-                codec.decode_rows(changed, FULL)
+                codec.decode_rows(changed, ALL_TOKENS)
         for resized in (data[:-1], data + b"\0", b""):
             changed = pb.RowColumns()
             changed.CopyFrom(valid_chunk)
             setattr(changed, field, resized)
             with pytest.raises(PeerMessageError):
-                codec.decode_rows(changed, FULL)
+                codec.decode_rows(changed, ALL_TOKENS)
 
 
 def forge_chunk(rows: list[Row]) -> pb.RowColumns:
@@ -234,11 +238,11 @@ def forge_chunk(rows: list[Row]) -> pb.RowColumns:
 def test_unordered_duplicate_or_out_of_range_rows_are_rejected() -> None:
     low, high = sort_by_token([Row(b"one", 1, b"first"), Row(b"two", 2, b"second")])
     with pytest.raises(PeerMessageError, match="order"):
-        codec.decode_rows(forge_chunk([high, low]), FULL)
+        codec.decode_rows(forge_chunk([high, low]), ALL_TOKENS)
     with pytest.raises(PeerMessageError, match="duplicate"):
-        codec.decode_rows(forge_chunk([low, Row(low.key, 9, b"other")]), FULL)
+        codec.decode_rows(forge_chunk([low, Row(low.key, 9, b"other")]), ALL_TOKENS)
     with pytest.raises(PeerMessageError, match="outside"):
-        codec.decode_rows(forge_chunk([low, high]), TokenRange(low.token, low.token))
+        codec.decode_rows(forge_chunk([low, high]), TokenSet.of(TokenRange(low.token, low.token)))
 
 
 @pytest.mark.parametrize(
@@ -246,12 +250,12 @@ def test_unordered_duplicate_or_out_of_range_rows_are_rejected() -> None:
 )
 def test_invalid_row_is_rejected(row: Row) -> None:
     with pytest.raises(PeerMessageError, match=r"key|tombstone"):
-        codec.decode_rows(forge_chunk([row]), FULL)
+        codec.decode_rows(forge_chunk([row]), ALL_TOKENS)
 
 
 def test_oversized_value_is_rejected() -> None:
     with pytest.raises(PeerMessageError, match="large"):
-        codec.decode_rows(forge_chunk([Row(b"k", 1, bytes(VALUE_BYTES_CEILING + 1))]), FULL)
+        codec.decode_rows(forge_chunk([Row(b"k", 1, bytes(VALUE_BYTES_CEILING + 1))]), ALL_TOKENS)
 
 
 def test_invalid_counts_and_lengths_are_rejected() -> None:
@@ -267,6 +271,6 @@ def test_invalid_counts_and_lengths_are_rejected() -> None:
         b"\x08" + b"\x80" + (2**63).to_bytes(8, "little") + b"\0\0" + digest,
     ):
         with pytest.raises(PeerMessageError):
-            codec.decode_rows(pb.RowColumns(columns=columns), FULL)
+            codec.decode_rows(pb.RowColumns(columns=columns), ALL_TOKENS)
     with pytest.raises(PeerMessageError, match="most"):
-        codec.decode_rows(pb.RowColumns(columns=b"\x08", content=bytes(CHUNK_BYTES_MAX)), FULL)
+        codec.decode_rows(pb.RowColumns(columns=b"\x08", content=bytes(CHUNK_BYTES_MAX)), ALL_TOKENS)
