@@ -324,7 +324,7 @@ async def test_detail_messages_are_capped_when_repairing_many_ranges() -> None:
     stores[0].apply(make_rows(500, version=2))
     async with memory_cluster(*stores) as cluster:
         replicas = tuple(cluster.ring.endpoints)
-        boundaries = [*range(0, 2**64, 2**58), 2**64]
+        boundaries = [0, *range(2**58 + 1, 2**64, 2**58), 2**64]  # Ranges that cut a bucket share no session.
         cluster.ring.parts = [
             ReplicatedRange(TokenRange(first, last - 1), replicas, replicas[0], is_complete=number % 2 == 0)
             for number, (first, last) in enumerate(pairwise(boundaries))
@@ -554,7 +554,7 @@ async def test_adjacent_ranges_are_merged_and_primary_only_selects_primary_range
         assert (await run_repair(cluster[0]))[-1].statistics.requests == 1
         cluster[1].store.apply(make_rows(500, version=2))
         last = (await run_repair(cluster[0], RepairOptions(primary_only=True)))[-1]
-        assert last.statistics.pairs_compared == 2
+        assert last.statistics.pairs_compared == 1  # The two ranges share a session.
         for row in cluster[0].store.scan():
             assert row.version == (2 if (row.token >> 62) % 2 == 0 else 1)
 
