@@ -156,7 +156,8 @@ class _PeerState:
     diff: DiffResult | None = None
     streamed: Difference | None = None
     """The differences streamed in the last pass. If they reappear unchanged, a replica failed to store the rows."""
-    has_differed: bool = False
+    differing_ranges: set[TokenRange] = field(default_factory=set)
+    """The ranges in which the peer has had differences other than in-flight writes."""
     retries: int = 0
     failure: str = ""
 
@@ -225,8 +226,9 @@ class SessionStateMachine:
 
     @property
     def pairs_equal(self) -> int:
-        """The number of active peers that had no differences other than in-flight writes."""
-        return sum(not peer.failure and not peer.has_differed for peer in self._states.values())
+        """The number of pairs of an active peer and a range that had no differences other than in-flight writes."""
+        peers = [self._states[endpoint] for endpoint in self.active_peers]
+        return sum(len(self.tokens.ranges) - len(peer.differing_ranges) for peer in peers)
 
     @property
     def rows_skipped(self) -> int:
@@ -417,8 +419,9 @@ class SessionStateMachine:
         for peer in self._states.values():
             if peer.diff is not None:
                 difference = peer.diff.difference
-                if len(difference.colliding) or np.isin(difference.tokens, due_plan.tokens).any():
-                    peer.has_differed = True
+                due_tokens = difference.tokens[np.isin(difference.tokens, due_plan.tokens)]
+                tokens = np.concatenate((due_tokens, difference.colliding))
+                peer.differing_ranges.update(part for part in self.tokens.ranges if part.contains_each(tokens).any())
 
     def _make_plan(self, active_peers: list[str], diffs_by_peer: dict[str, DiffResult], complete_to: int) -> RepairPlan:
         replica_numbers = {endpoint: number for number, endpoint in enumerate([LOCAL, *active_peers])}

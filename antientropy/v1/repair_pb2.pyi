@@ -31,8 +31,8 @@ DESCRIPTOR: _descriptor.FileDescriptor
 @_typing.final
 class Watermarks(_message.Message):
     """The watermarks that decide whether two replicas may exchange rows. Each field has one version for each bucket of the
-    range in question. It is a packed column or, if all are equal, the byte 255 followed by one version as in
-    ValidateRequest. If it is empty, all are 0.
+    range in question, except its gaps. It is a packed column or, if all are equal, the byte 255 followed by one version
+    as in ValidateRequest. If it is empty, all are 0.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -117,7 +117,7 @@ class BatchClient:
 
         clients = self._connect(context.participants - {context.local_endpoint, *excluded_peers})
         await run_concurrently(map(validate_with, clients))
-        self._count_round_trips(clients)
+        self._progress.add_round_trips(client.request_count for client in clients)
         for result in results:
             self._combine_watermarks(result, watermarks)
         return results, failures
@@ -194,17 +194,13 @@ class BatchClient:
 
         clients = self._connect({endpoint for result in results for endpoint in result.peers})
         await run_concurrently(map(confirm_with, clients))
-        self._count_round_trips(clients)
+        self._progress.add_round_trips(client.request_count for client in clients)
 
     def _connect(self, endpoints: Collection[str]) -> list[PeerClient]:
         return [
             self._context.create_client(endpoint, ALL_TOKENS, self._repair, self._progress)
             for endpoint in sorted(endpoints)
         ]
-
-    def _count_round_trips(self, clients: Sequence[PeerClient]) -> None:
-        round_trips = max((client.request_count for client in clients), default=0)
-        self._progress.add_session_totals(pairs_compared=0, pairs_equal=0, round_trips=round_trips)
 
 
 def _encode_entry(result: ValidatedRange, root: Root) -> pb.ValidateRequest.Range:

@@ -229,8 +229,7 @@ class RepairCoordinator:
                 continue
             self._finished_count += 1
             self._participating_peers.update(result.peers)
-            count = len(result.peers)
-            self.progress.add_session_totals(pairs_compared=count, pairs_equal=count, round_trips=0)
+            self.progress.add_pairs(compared=len(result.peers), equal=len(result.peers))
             if result.is_equal:
                 self._mark_repaired(result)
         for endpoint in sorted(self._participating_peers.difference(*(result.peers for result in unequal_ranges))):
@@ -368,6 +367,7 @@ class RepairCoordinator:
     def _record_outcome(self, group: Sequence[ValidatedRange], outcome: SessionResult) -> None:
         final_step, mode = outcome.final_step, self.context.options.mode
         self._participating_peers.update(outcome.peers)
+        self.progress.add_pairs(compared=len(outcome.peers) * len(group), equal=outcome.pairs_equal)
         for (source, target), sums in outcome.previews.items():
             self.progress.add_preview(source, target, sums)
         for result in group:

@@ -182,11 +182,14 @@ class RepairProgress:
         """Add to the count of streamed rows that changed the receiving replica."""
         self._statistics.rows_optimal += row_count
 
-    def add_session_totals(self, *, pairs_compared: int, pairs_equal: int, round_trips: int) -> None:
-        """Add the totals of a finished session to the statistics."""
-        self._statistics.pairs_compared += pairs_compared
-        self._statistics.pairs_equal += pairs_equal
-        self._statistics.round_trips += round_trips
+    def add_pairs(self, *, compared: int, equal: int) -> None:
+        """Add to the counts of the pairs of a peer and a range that were compared, and that were in sync."""
+        self._statistics.pairs_compared += compared
+        self._statistics.pairs_equal += equal
+
+    def add_round_trips(self, request_counts: Iterable[int]) -> None:
+        """Count the requests to each of several peers. They run concurrently, so only the longest chain counts."""
+        self._statistics.round_trips += max(request_counts, default=0)
 
     def add_preview(self, source: str, target: str, sums: RowSums) -> None:
         """Add the row totals in ``sums`` to the preview of the transfer from ``source`` to ``target``."""

@@ -76,6 +76,8 @@ class SessionResult:
     """The failed peers that could not be reached or stalled. Any other failure may concern only some tokens."""
     stale_peers: Mapping[str, StaleReplicaError]
     """The failed peers that are stale."""
+    pairs_equal: int
+    """The number of pairs of a peer and a range that were already in sync."""
     previews: Mapping[tuple[str, str], RowSums]
     """The rows that a preview would stream, by source and target."""
     purge_watermarks: NDArray[np.uint64]
@@ -205,12 +207,7 @@ class RepairSession:
 
     def _build_result(self, final_step: Finish) -> SessionResult:
         state_machine = self._state_machine
-        self._progress.add_session_totals(
-            pairs_compared=len(state_machine.active_peers),
-            pairs_equal=state_machine.pairs_equal,
-            # Requests to different peers run concurrently, so only the longest chain counts.
-            round_trips=max((client.request_count for client in self._clients.values()), default=0),
-        )
+        self._progress.add_round_trips(client.request_count for client in self._clients.values())
         return SessionResult(
             final_step=final_step,
             peers=tuple(state_machine.active_peers),
@@ -221,6 +218,7 @@ class RepairSession:
                 if self._clients[endpoint].is_unresponsive or endpoint in self._stalled_peers
             ),
             stale_peers=self._stale_peers,
+            pairs_equal=state_machine.pairs_equal,
             previews=self._previews,
             skipped_rows=self._skip_report.describe(),
             purge_watermarks=self._purge_watermarks,

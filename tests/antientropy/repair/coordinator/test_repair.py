@@ -554,7 +554,7 @@ async def test_adjacent_ranges_are_merged_and_primary_only_selects_primary_range
         assert (await run_repair(cluster[0]))[-1].statistics.requests == 1
         cluster[1].store.apply(make_rows(500, version=2))
         last = (await run_repair(cluster[0], RepairOptions(primary_only=True)))[-1]
-        assert last.statistics.pairs_compared == 1  # The two ranges share a session.
+        assert last.statistics.pairs_compared == 2
         for row in cluster[0].store.scan():
             assert row.version == (2 if (row.token >> 62) % 2 == 0 else 1)
 

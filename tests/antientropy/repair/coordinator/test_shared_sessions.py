@@ -109,6 +109,7 @@ async def test_round_trips_follow_the_replica_sets_and_no_row_enters_a_gap(chang
             assert stores[outsider].get(key) == before[outsider].get(key)
             differences[row.token >> 56] += before[0].get(key) != before[peer].get(key)
         assert last.statistics.rows_differing == differences.total()
+        assert (last.statistics.pairs_compared, last.statistics.pairs_equal) == (256, 256 - len(+differences))
         summaries = await cluster[0].service.summarize("kv")
         assert [summary.differences_last for summary in summaries] == [differences[bucket] for bucket in range(256)]
         assert cluster.count_resources() == 0
@@ -157,6 +158,7 @@ async def test_fault_in_one_range_has_the_same_outcome_as_in_separate_repairs(
                 [node.rows() for node in cluster.nodes],
                 [(summary.repaired_at is not None, summary.differences_last) for summary in summaries],
                 sum(update.statistics.rows_differing for update in updates),
+                sum(update.statistics.pairs_compared for update in updates),
                 sum(flow.rows for update in updates for flow in update.previews),
             )
 
@@ -237,7 +239,8 @@ async def test_session_neither_adopts_nor_confirms_a_watermark_in_its_gaps() -> 
         before = peer.read()
         cluster.clock.offset_seconds += 100
         last = (await run_repair(cluster[0], RepairOptions(token_ranges=EVEN.ranges)))[-1]
-        assert (last.state, last.statistics.pairs_compared) == (RepairState.COMPLETED, 1)
+        assert last.state is RepairState.COMPLETED
+        assert last.statistics.round_trips < 30
         after = peer.read()
         assert after.purge_watermarks.tolist() == [50, 0] * 128
         assert (after.repaired > before.repaired).tolist() == [True, False] * 128
