@@ -4,8 +4,9 @@ The token space is divided into 256 fixed partitions. They coincide with the buc
 and the watermarks are kept, so comparing a partition reads no rows. Riak and Garage use fixed partitions too.
 
 1. Each partition ranks the members by a hash of both (rendezvous hashing; Thaler and Ravishankar, 1998).
-2. It takes members in that order, but uses a rack again only when every other rack has been used as often or has no
-   members left. A member that joins or leaves therefore changes at most one owner of each partition.
+2. It takes members in that order, but uses a data center again only when every other one has been used as often or has
+   no members left. The racks of each data center take turns in the same way. A member that joins or leaves therefore
+   changes at most one owner of each partition.
 3. A member that got more than ``LOAD_FACTOR`` times the average of its rack passes its lowest-ranked partitions on to
    other members of that rack (Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2018).
 """
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -63,7 +64,7 @@ def assign_owners(candidates: frozenset[Candidate], replication_factor: int) -> 
         for partition in range(PARTITIONS)
     ]
     rankings = [sorted(score, key=score.__getitem__) for score in scores]
-    owners = [_spread_over_racks(ranking, replication_factor) for ranking in rankings]
+    owners = [_spread(ranking, replication_factor) for ranking in rankings]
     racks: dict[tuple[str, str], list[Candidate]] = defaultdict(list)
     for member in sorted(candidates):
         racks[member.rack].append(member)
@@ -82,11 +83,19 @@ def assign_owners(candidates: frozenset[Candidate], replication_factor: int) -> 
     return tuple(tuple(member.host_id for member in partition_owners) for partition_owners in owners)
 
 
-def _spread_over_racks(ranking: Sequence[Candidate], count: int) -> list[Candidate]:
-    """Return the first ``count`` members of ``ranking``, taking each rack's first member before any rack's second."""
-    rack_counts: Counter[tuple[str, str]] = Counter()
-    position_in_rack = {}
+def _spread(ranking: Sequence[Candidate], count: int) -> list[Candidate]:
+    """Return the first ``count`` members of ``ranking``, taking turns between data centers, and within each, racks."""
+    by_rack = _take_turns(ranking, lambda member: member.rack)
+    # The last sort takes precedence. Otherwise two racks of one data center could hold a majority, and fail together.
+    return _take_turns(by_rack, lambda member: member.rack[0])[:count]
+
+
+def _take_turns(ranking: Sequence[Candidate], get_group: Callable[[Candidate], Hashable]) -> list[Candidate]:
+    """Return ``ranking`` with each group's first member before any group's second, and otherwise in the same order."""
+    group_counts: Counter[Hashable] = Counter()
+    turns = {}
     for member in ranking:
-        position_in_rack[member] = rack_counts[member.rack]
-        rack_counts[member.rack] += 1
-    return sorted(ranking, key=position_in_rack.__getitem__)[:count]
+        group = get_group(member)
+        turns[member] = group_counts[group]
+        group_counts[group] += 1
+    return sorted(ranking, key=turns.__getitem__)
