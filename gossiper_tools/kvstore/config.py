@@ -65,7 +65,7 @@ class KvStoreConfig:
         web_hosts: Further host names under which ``listen_web`` may be requested, such as that of a reverse proxy.
         advertise: The address at which other nodes reach this one, if it differs from ``listen``.
         seeds: The peers to contact at startup, each as ``host:port``, ``file:PATH``, ``dns:NAME:PORT`` or
-            ``srv:NAME``. Without seeds, the node starts a new cluster.
+            ``srv:NAME``. Without seeds, a new node starts a new cluster.
         replace: The host ID or address of a dead node that this node replaces.
         replace_without_majority: Whether to replace the node even if a majority of the nodes are down. If they are
             only partitioned away, both sides accept writes that the other never sees.
@@ -118,7 +118,7 @@ class KvStoreConfig:
         (),
         "HOST:PORT,...",
         "Peers to contact at startup, or a source of their addresses: file:PATH, dns:NAME:PORT or srv:NAME. "
-        "Without seeds, this node starts a new cluster.",
+        "Without seeds, a new node starts a new cluster.",
     )
     replace: str | None = _setting(None, "HOST_ID", "Replace the dead node with this host ID or address.")
     replace_without_majority: bool = _setting(
