@@ -15,7 +15,7 @@ TEXTS: Final = MappingProxyType(
         "antientropy_repairs_total{keyspace,state}": "Finished repairs by final state: completed, partial, failed or "
         "cancelled.",
         "antientropy_differences_total{keyspace}": "Rows that differed between replicas. Previews are not counted.",
-        "antientropy_rows_moved_total{keyspace}": "Row copies streamed between replicas.",
+        "antientropy_rows_moved_total{keyspace}": "Row copies streamed by the repairs that this node coordinated.",
         "antientropy_rows_optimal_total{keyspace}": "The minimum number of row copies that had to be streamed.",
         "antientropy_rows_conflicting_total{keyspace}": "Rows that had the same version but different content.",
         "antientropy_find_bytes_total{keyspace}": "Bytes sent and received to find differences.",

@@ -243,7 +243,7 @@ class RepairService:
 
     @property
     def copy_progress(self) -> CopyProgress:
-        """The numbers of rows that bulk copies have sent or received (``rows_copied``), and will (``rows_pending``)."""
+        """The numbers of rows that this node has sent or received, and that its bulk copies have yet to."""
         return self.peer_service.copy_progress
 
     async def describe(self, keyspace: str) -> ReplicaDescription:

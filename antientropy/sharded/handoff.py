@@ -77,7 +77,7 @@ class HandoffStatus:
         incoming: The number of those that are not complete yet.
         outgoing: The number of partitions that the member holds or has yet to drop, but no longer owns.
         repair: The latest update of the repair that is streaming partitions, or None if none is running.
-        rows_streamed: The number of row copies that the member's handoffs have streamed since it started.
+        rows_streamed: The number of rows that the member has sent or received in handoffs and repairs since it started.
         rows_dropped: The number of rows that the member has dropped since it started.
         blocker: The reason why the handoff cannot finish at present, or an empty string if none is known.
         rows_per_second: The recent rate of ``rows_streamed``.
@@ -162,7 +162,7 @@ class Handoff:
         """The released partitions whose rows are still in the store."""
         self._drop_error = ""
         self._update: RepairUpdate | None = None
-        self._rows_streamed = self._rows_dropped = 0
+        self._rows_dropped = 0
         self._failed_in: object = None
         """The roster and the live members with which the last repair made no progress."""
         self._retry_seconds, self._retry_at = _RETRY_SECONDS, 0.0
@@ -187,8 +187,8 @@ class Handoff:
         )
 
     def _count_streamed_rows(self) -> int:
-        repairing_count = 0 if self._update is None else self._update.statistics.rows_moved
-        return self._service.copy_progress.rows_copied + self._rows_streamed + repairing_count
+        progress = self._service.copy_progress
+        return progress.rows_copied + progress.rows_repaired
 
     def _sample_rate(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -498,7 +498,6 @@ class Handoff:
                     self._update = update
             return "" if update.state is RepairState.COMPLETED else update.message
         finally:
-            self._rows_streamed += 0 if self._update is None else self._update.statistics.rows_moved
             self._update = None
 
     def _select_ranges(self, partitions: Collection[int], replies: Mapping[str, Reply]) -> list[SelectedRange]:

@@ -57,10 +57,12 @@ _LEASE_POLL_SECONDS: Final = 0.02
 
 @dataclass(slots=True)
 class CopyProgress:
-    """The progress of the bulk copies that a node sends and receives."""
+    """The progress of the bulk copies that a node sends and receives, and the rows of its repair sessions."""
 
     rows_copied: int = 0
-    """The number of rows sent or received since the service started."""
+    """The number of rows that bulk copies have sent or received since the service started."""
+    rows_repaired: int = 0
+    """The number of rows that this node has sent or received in repair sessions, whichever node coordinated them."""
     rows_pending: int = 0
     """The number of rows that running copies have yet to send or receive, by the source's count at their start."""
 

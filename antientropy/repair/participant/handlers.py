@@ -76,8 +76,9 @@ class RowHandlers:
     releases it.
     """
 
-    def __init__(self, registry: SessionRegistry) -> None:
+    def __init__(self, registry: SessionRegistry, progress: CopyProgress) -> None:
         self._registry = registry
+        self._progress = progress
 
     async def locate(self, request: pb.LocateRequest) -> AsyncGenerator[pb.LocateResponse, None]:
         """Yield the pieces of the response to one step of the search for differences in the session's snapshot."""
@@ -98,6 +99,7 @@ class RowHandlers:
             for piece in pacer.split_chunk(chunk.message):
                 await self._wait_for_throttle(session, piece.ByteSize())
                 yield piece
+            self._progress.rows_repaired += chunk.row_count
         if skipped.tokens:
             yield pb.RowColumns(skipped=codec.encode_skipped(skipped))
 
@@ -147,6 +149,7 @@ class RowHandlers:
             replica = self._registry.replicas[session.keyspace]
             rows_applied += await replica.apply_rows(rows, skipped, self._registry.run_in_thread)
             rows_received += len(rows)
+            self._progress.rows_repaired += len(rows)
             if len(skipped.tokens) > TOKENS_PER_REQUEST_MAX:
                 raise PeerMessageError(f"more than {TOKENS_PER_REQUEST_MAX} rows of one stream cannot be stored")
         assembler.finish()
@@ -203,6 +206,7 @@ class RowHandlers:
                 yield pb.SendResponse(rows_sent=sent_counts[-1])
             try:
                 result = push_task.result()
+                self._progress.rows_repaired += result.rows_sent
                 response = pb.SendResponse(
                     rows_sent=result.rows_sent,
                     rows_applied=result.rows_applied,
@@ -275,8 +279,8 @@ class PeerService:
         )
         self.scanner: Final = Scanner(self._registry)
         self._validator = Validator(self._registry)
-        self._row_handlers = RowHandlers(self._registry)
         self.copy_progress: Final = CopyProgress()
+        self._row_handlers = RowHandlers(self._registry, self.copy_progress)
         self._copy_source = CopySource(self._registry, self.copy_progress)
         self._log_limiter = LogLimiter()
         self.cluster_handlers: dict[str, Callable[[Any], Awaitable[Message]]] = {}

@@ -16,7 +16,7 @@ from antientropy import ClusterError, ConfigError, MemoryRowStore, Row, Schedule
 from antientropy.errors import StoreCorruptError
 from antientropy.repair.coordinator.session import RepairSession
 from antientropy.repair.rpc.memory import SERVICE_NAME
-from antientropy.sharded.core.placement import PARTITIONS, partition_of
+from antientropy.sharded.core.placement import PARTITIONS, Candidate, assign_owners, partition_of
 from antientropy.sharded.core.roster import PartitionState
 from antientropy.sharded.core.versions import version_at
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError, PublishError
@@ -522,3 +522,73 @@ async def test_bad_arguments_get_one_clear_error(tmp_path: Path) -> None:
     async with gossiper:
         with pytest.raises(LifecycleError, match="started"):
             ShardedNode(gossiper, MemoryRowStore())
+
+
+async def start_three_sites(cluster: ShardedCluster) -> None:
+    """Start six nodes in three data centers of two racks. Nodes 3 and 6 share a data center."""
+    for number in range(1, 7):
+        await cluster.start(number, datacenter=f"dc{number % 3}", rack=f"rack{number % 2}")
+
+
+@in_cluster
+async def test_rows_placed_without_regard_to_data_centers_move_and_survive_the_loss_of_one(
+    cluster: ShardedCluster,
+) -> None:
+    def assign_by_racks(candidates: frozenset[Candidate], factor: int) -> tuple[tuple[str, ...], ...]:
+        return assign_owners(frozenset(member._replace(rack=("", str(member.rack))) for member in candidates), factor)
+
+    with patch("antientropy.sharded.core.roster.assign_owners", assign_by_racks):
+        await start_three_sites(cluster)
+        await cluster.settle()
+        await cluster.write(KEYS)
+        assert any(cluster.stores[3].get(key) and cluster.stores[6].get(key) for key in KEYS)
+        await cluster.kill(*cluster.nodes)
+    await start_three_sites(cluster)
+    await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners()
+    await cluster.kill(3, 6)
+    assert await cluster[1].read(KEYS) == [cluster.truth[key] for key in KEYS]
+    await cluster.write(KEYS)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@in_cluster
+async def test_first_node_back_announces_no_new_cluster(
+    cluster: ShardedCluster, caplog: pytest.LogCaptureFixture, count: int
+) -> None:
+    caplog.set_level("INFO")
+    cluster.replication_factor = count
+    await cluster.grow_and_fill(count)
+    assert caplog.text.count("creating the cluster") == 1
+    await cluster.kill(*cluster.nodes)
+    caplog.clear()
+    await cluster.start(1)
+    await asyncio.sleep(60)
+    assert "alone endpoint=" in caplog.text
+    assert "new cluster" not in caplog.text
+    assert "creating the cluster" not in caplog.text
+
+
+@pytest.mark.parametrize("holder", [1, 2])
+@in_cluster
+async def test_each_node_counts_the_rows_that_it_sends_and_receives_in_a_repair(
+    cluster: ShardedCluster, holder: int
+) -> None:
+    """Node 1 coordinates. It pushes its own rows, and has node 2 send the rows that only that node has."""
+    await cluster.grow_and_fill(3)
+    cluster.stores[holder].apply([Row(b"only" + key, version_at(cluster.now()), b"value") for key in KEYS])
+    await asyncio.sleep(1)
+    async for update in cluster[1].repair_service.repair(cluster[1].keyspace):
+        rows_moved = update.statistics.rows_moved
+    assert rows_moved == 2 * len(KEYS)
+    counts = {number: node.status().rows_streamed for number, node in cluster.nodes.items()}
+    assert counts == dict.fromkeys(cluster.nodes, len(KEYS)) | {holder: rows_moved}
+
+
+@in_cluster
+async def test_both_sides_of_a_handoff_count_each_row_once(cluster: ShardedCluster) -> None:
+    cluster.replication_factor = 1
+    await cluster.grow_and_fill(1)
+    await cluster.start(2)
+    await cluster.settle()
+    assert cluster[1].status().rows_streamed == cluster[2].status().rows_streamed == cluster.stores[2].row_count > 0
