@@ -368,11 +368,15 @@ def _describe_partition(node: AdministeredNode, partition: int, lost: Collection
         )
         for host_id in dict.fromkeys([*owners, *roster.find_members(partition, LISTED_STATES)])
     )
+    # The holders decide, and not the owners, which differ from them during a handoff.
+    view = roster.views[partition]
+    live_members = set(filter(node.is_member_alive, view.writable))
     return pb.Partition(
         partition=partition,
         token_range=pb.TokenRange(first=token_range.first, last=token_range.last),
         replicas=replicas,
         lost=partition in lost,
+        has_quorum=view.is_read_quorum(live_members) and view.is_write_quorum(live_members),
     )
 
 

@@ -1296,9 +1296,12 @@ class Partition(_message.Message):
     TOKEN_RANGE_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
+    HAS_QUORUM_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     lost: _builtins.bool
     """Whether every member that held the partition has been removed or has lost its store."""
+    has_quorum: _builtins.bool
+    """Whether the replicas that the responding node considers alive form both a read quorum and a write quorum."""
     @_builtins.property
     def token_range(self) -> Global___TokenRange: ...
     @_builtins.property
@@ -1312,10 +1315,11 @@ class Partition(_message.Message):
         token_range: Global___TokenRange | None = ...,
         replicas: _abc.Iterable[Global___PartitionReplica] | None = ...,
         lost: _builtins.bool = ...,
+        has_quorum: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["token_range", b"token_range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lost", b"lost", "partition", b"partition", "replicas", b"replicas", "token_range", b"token_range"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_quorum", b"has_quorum", "lost", b"lost", "partition", b"partition", "replicas", b"replicas", "token_range", b"token_range"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1372,7 +1376,7 @@ class Handoff(_message.Message):
     incoming_count: _builtins.int
     outgoing_count: _builtins.int
     rows_streamed: _builtins.int
-    """The row copies that this node's handoffs have streamed, and the rows that it has dropped, since it started."""
+    """The rows that this node has sent or received in handoffs and repairs, and those it has dropped, since it started."""
     rows_dropped: _builtins.int
     blocker: _builtins.str
     """The reason why the handoff cannot finish at present, or empty if none is known."""

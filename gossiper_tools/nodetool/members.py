@@ -85,13 +85,13 @@ class Member:
 
     @property
     def datacenter(self) -> str:
-        """The member's data center, or Cassandra's placeholder if it has not published one."""
-        return self.values.get("DC", "UNKNOWN_DC")
+        """The member's data center according to gossip or else the ring, or Cassandra's placeholder."""
+        return self.values.get("DC", "UNKNOWN_DC" if self.ring_member is None else self.ring_member.datacenter)
 
     @property
     def rack(self) -> str:
-        """The member's rack, or Cassandra's placeholder if it has not published one."""
-        return self.values.get("RACK", "UNKNOWN_RACK")
+        """The member's rack according to gossip or else the ring, or Cassandra's placeholder."""
+        return self.values.get("RACK", "UNKNOWN_RACK" if self.ring_member is None else self.ring_member.rack)
 
     @property
     def host_id(self) -> str | None:
@@ -152,7 +152,7 @@ def _build_forgotten_member(entry: RingMember) -> Member:
 
     liveness = admin_pb2.LIVENESS_ALIVE if entry.alive else admin_pb2.LIVENESS_DOWN
     view = admin_pb2.EndpointView(endpoint=entry.endpoint, liveness=liveness, evidence_age_seconds=-1)
-    return Member(view, {"HOST_ID": entry.host_id, "DC": entry.datacenter, "RACK": entry.rack}, entry)
+    return Member(view, {"HOST_ID": entry.host_id}, entry)
 
 
 def compute_ownership(replica: DescribeReplicaResponse, view: GetClusterViewResponse) -> dict[str, float]:

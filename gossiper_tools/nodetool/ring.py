@@ -77,6 +77,27 @@ def format_replication_factor(view: DescribeRingResponse) -> str:
     return str(view.replication_factor)
 
 
+def _list_staying_members(view: DescribeRingResponse) -> list[RingMember]:
+    return [member for member in view.members if get_enum_name(member, "state") != "leaving"]
+
+
+def _describe_missing_quorum(view: DescribeRingResponse, partitions: Sequence[Partition]) -> str:
+    """Describe ``partitions``, which have no quorum, and the first step that restores it."""
+    if down := {replica.endpoint for entry in partitions for replica in entry.replicas if not replica.alive}:
+        remedy = f"start the nodes that are down: {format_endpoints(sorted(down, key=address_sort_key))}"
+    elif 2 * len(_list_staying_members(view)) <= view.replication_factor:
+        remedy = "add nodes"
+    elif any(entry.lost for entry in partitions):
+        remedy = "restore or recreate the lost partitions"
+    else:
+        remedy = "wait for the handoff, which 'nodetool netstats' shows"
+    numbers = format_partition_numbers([entry.partition for entry in partitions])
+    return (
+        f"no quorum for {format_count(len(partitions), 'partition')} ({numbers}), where writes cannot succeed and "
+        f"reads may fail; {remedy}"
+    )
+
+
 def list_ring_warnings(view: DescribeRingResponse) -> list[str]:
     """Return the conditions of a sharded cluster that need an operator's attention."""
     warnings = [f"the queried node has stopped working: {to_single_line(view.failure)}"] if view.failure else []
@@ -88,13 +109,15 @@ def list_ring_warnings(view: DescribeRingResponse) -> list[str]:
             f"({format_partition_numbers(lost)}); restore a store that has them, or accept the loss with "
             "'nodetool recreate'"
         )
+    if unavailable := [entry for entry in view.partitions if not entry.has_quorum]:
+        warnings.append(_describe_missing_quorum(view, unavailable))
     unreadable_count = sum(
         not entry.lost and not any(replica.alive and _is_complete(replica) for replica in entry.replicas)
         for entry in view.partitions
     )
     if unreadable_count:
         warnings.append(f"no live node has a complete copy of {format_count(unreadable_count, 'partition')}")
-    staying = [member for member in view.members if get_enum_name(member, "state") != "leaving"]
+    staying = _list_staying_members(view)
     if len(staying) < view.replication_factor:
         warnings.append(
             f"the replication factor is {view.replication_factor}, but each partition has only "
@@ -158,7 +181,7 @@ def format_handoff(view: DescribeRingResponse) -> list[str]:
         "Handoff": _describe_handoff_state(view),
         "Replication": format_replication_factor(view),
         "Partitions": format_partition_counts(handoff),
-        "Rows streamed": f"{handoff.rows_streamed:,}",
+        "Rows streamed": f"{handoff.rows_streamed:,} (sent or received by this node, in handoffs and repairs)",
         "Rows dropped": f"{handoff.rows_dropped:,}",
     }
     lines = [format_field(label, value, _LABEL_WIDTH) for label, value in fields.items()]

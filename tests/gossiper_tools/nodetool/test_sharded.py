@@ -22,7 +22,7 @@ from commands import CommandResult, run_nodetool
 from raw_channels import open_member_channel
 
 from antientropy import ClusterError, MemoryRowStore, RepairService, RepairState, SchedulerSettings, ShardedNode
-from antientropy.errors import StoreFullError
+from antientropy.errors import RequestError, StoreFullError
 from antientropy.sharded.cluster_repair import Assignment, assign_ranges
 from antientropy.sharded.core.placement import partition_of
 from antientropy.sharded.ring import Ring
@@ -298,6 +298,95 @@ async def test_repair_ends_while_another_node_coordinates(
         assert (await first.repair_service.history(1))[0].state is RepairState.CANCELLED
 
 
+async def find_quorum_note(cluster: Cluster, node: ShardedNode) -> str:
+    """Return the note of ``status`` about quorums, which must be the same in its text and its JSON."""
+    notes = [note for note in (await cluster.query(node, "status"))["warnings"] if "quorum" in note]
+    assert re.findall("Note: (.*quorum.*)", (await cluster.run(node, "status")).out) == notes
+    return "".join(notes)
+
+
+async def find_unwritable_partitions(node: ShardedNode) -> set[int]:
+    keys = {partition_of(key): key for key in (b"%d" % number for number in range(4000))}
+    results = await asyncio.gather(*(node.put(key, b"value") for key in keys.values()), return_exceptions=True)
+    return {partition for partition, result in zip(keys, results, strict=True) if isinstance(result, RequestError)}
+
+
+@pytest.mark.slow
+async def test_first_node_back_shows_where_its_peers_are_and_that_it_has_no_quorum(cluster: Cluster) -> None:
+    for name in "abc":
+        await cluster.add(3, datacenter=name, rack=f"rack-{name}")
+    first, *others = await cluster.start(3, 3)
+    places = {node.gossiper.endpoint: (node.gossiper.config.datacenter, node.gossiper.config.rack) for node in others}
+    config = replace(first.gossiper.config, listen=first.gossiper.endpoint)
+    await asyncio.gather(*(node.stop() for node in cluster.nodes))
+    cluster.nodes[:] = [node := ShardedNode(AsyncGossiper(config), first.store)]
+    await node.start()
+
+    entries = [entry for entry in (await cluster.query(node, "status"))["nodes"] if entry["liveness"] != "up"]
+    assert {entry["endpoint"]: (entry["datacenter"], entry["rack"]) for entry in entries} == places
+    assert "UNKNOWN" not in (await cluster.run(node, "status")).out
+    assert [entry["name"] for entry in (await cluster.query(node, "describecluster"))["datacenters"]] == ["a", "b", "c"]
+    note = await find_quorum_note(cluster, node)
+    assert all(word in note for word in ("256 partitions", "start", *places))
+
+
+@pytest.mark.slow
+async def test_quorum_note_counts_the_partitions_whose_writes_fail(cluster: Cluster) -> None:
+    node, _, third, fourth = await cluster.start(4, 3)
+    await cluster.stop(fourth)
+    assert not await find_quorum_note(cluster, node)
+    await cluster.stop(third)
+    unwritable = await find_unwritable_partitions(node)
+    assert 0 < len(unwritable) < 256
+    assert f" {len(unwritable)} partitions" in await find_quorum_note(cluster, node)
+    partitions = (await cluster.query(node, "ring"))["partitions"]
+    assert {entry["partition"] for entry in partitions if not entry["has_quorum"]} == unwritable
+
+
+@pytest.mark.slow
+async def test_quorum_note_follows_the_holders_during_a_handoff(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With one copy, a newcomer that is filling must receive every write, although the previous owner is complete."""
+    (node,) = await cluster.start(1, 1)
+    monkeypatch.setattr("antientropy.sharded.handoff.find_pending_partitions", lambda *_: [])
+    newcomer = await cluster.add(1)
+    host_id = newcomer.gossiper.host_id
+    await wait_until(lambda: any(host_id in view.writable for view in node.roster.views))
+    assert not await find_quorum_note(cluster, node)
+    await cluster.stop(newcomer)
+    unwritable = await find_unwritable_partitions(node)
+    assert unwritable == node.roster.owned_partitions[host_id]
+    assert f" {len(unwritable)} partitions" in await find_quorum_note(cluster, node)
+    await node.remove(host_id, force=True)
+    assert not await find_quorum_note(cluster, node)
+
+
+@pytest.mark.slow
+async def test_quorum_note_has_a_remedy_if_no_node_is_down(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    node, dead = await cluster.start(2, 2)
+    await cluster.stop(dead)
+    await node.remove(dead.gossiper.host_id, force=True)
+    assert "add nodes" in await find_quorum_note(cluster, node)
+    with monkeypatch.context() as stalled:
+        stalled.setattr("antientropy.sharded.handoff.find_pending_partitions", lambda *_: [])
+        host_id = (await cluster.add(2)).gossiper.host_id
+        await wait_until(lambda: host_id in node.roster.members and node.is_member_alive(host_id))
+        assert "netstats" in await find_quorum_note(cluster, node)
+    await cluster.settle()
+    assert not await find_quorum_note(cluster, node)
+
+
+@pytest.mark.slow
+async def test_netstats_counts_the_rows_that_a_repair_delivers(cluster: Cluster) -> None:
+    sender, receiver = await cluster.start(2, 2)
+    sender.store.put(b"city", b"Paris", version_min=1)
+    assert (await cluster.query(sender, "repair"))["rows_moved"] == 1
+    for node in (sender, receiver):
+        assert re.search(r"Rows streamed +: 1 ", (await cluster.run(node, "netstats")).out)
+        assert (await cluster.query(node, "netstats"))["handoff"]["rows_streamed"] == 1
+
+
 async def test_status_shows_a_node_as_joining_before_the_roster_lists_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -488,6 +577,7 @@ async def test_forgotten_member_is_shown_and_removed_and_its_partitions_are_recr
     }
 
     assert f"LOST: no complete replica is left of {lost_count} partitions" in (await cluster.run(node, "status")).out
+    assert re.search(f" {lost_count} partitions .*lost", await find_quorum_note(cluster, node))
     await wait_until(lambda: read_gauge(node, "antientropy_partitions_lost") == lost_count)
     rules = yaml.safe_load((Path(__file__).parents[3] / "docs/monitoring/alerts.yml").read_text())
     (group,) = (group for group in rules["groups"] if group["name"] == "sharding")
