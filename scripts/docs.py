@@ -101,7 +101,7 @@ INTERNAL_MEMBERS: Final = {
     "MemoryNetwork": "serve|is_serving|call|subscribe|stream",
     "RepairAdmin": r"[A-Z]\w+",
     "RepairScheduler": "annotate|refresh|status|pause|resume",
-    "RepairService": "copy_progress|keyspaces|describe|active_repairs|history|summarize|cancel|"
+    "RepairService": "stream_progress|keyspaces|describe|active_repairs|history|summarize|cancel|"
     "membership|transport|random|clock|throttle",
     "RowStore": _INTERNAL_STORE_MEMBERS,
     "LmdbRowStore": _INTERNAL_STORE_MEMBERS,

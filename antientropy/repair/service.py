@@ -44,7 +44,7 @@ from antientropy.repair.maintenance import Maintenance
 from antientropy.repair.membership import Membership, SelectedRange, is_covered, select_ranges
 from antientropy.repair.metrics import RepairMetrics
 from antientropy.repair.models import RangeSummary, RepairInfo, RepairOptions, RepairUpdate, ReplicaDescription
-from antientropy.repair.participant.bulk_copy import CopyProgress
+from antientropy.repair.participant.bulk_copy import StreamProgress
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.rpc.throttle import Throttle
 from antientropy.repair.rpc.transport import GrpcPeerTransport, PeerTransport, register
@@ -242,9 +242,9 @@ class RepairService:
         return tuple(self._replicas)
 
     @property
-    def copy_progress(self) -> CopyProgress:
+    def stream_progress(self) -> StreamProgress:
         """The numbers of rows that this node has sent or received, and that its bulk copies have yet to."""
-        return self.peer_service.copy_progress
+        return self.peer_service.stream_progress
 
     async def describe(self, keyspace: str) -> ReplicaDescription:
         """Describe this node's replica of a keyspace, waiting for its index to be built if necessary.
@@ -493,7 +493,7 @@ class RepairService:
             watermarks=self.peer_service.watermarks[keyspace],
             membership=self.membership,
             transport=self.transport,
-            leases=self.peer_service,
+            peer_service=self.peer_service,
             executor=self._executor,
             throttle=self.throttle.acquire,
             random=self.random,

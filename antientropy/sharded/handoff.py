@@ -173,26 +173,22 @@ class Handoff:
         owned = ring.roster.owned_partitions[ring.host_id]
         incoming = owned.difference(ring.member.find_partitions(PartitionState.COMPLETE))
         outgoing = {*ring.member.find_partitions(*LISTED_STATES), *self._releasing, *self._undropped} - owned
-        rate, rows_pending = self._compute_rate(), self._service.copy_progress.rows_pending
+        rate, rows_pending = self._compute_rate(), self._service.stream_progress.rows_pending
         return HandoffStatus(
             owned=len(owned),
             incoming=len(incoming),
             outgoing=len(outgoing),
             repair=self._update,
-            rows_streamed=self._count_streamed_rows(),
+            rows_streamed=self._service.stream_progress.rows_streamed,
             rows_dropped=self._rows_dropped,
             blocker=self._describe_blocker({*incoming, *outgoing}),
             rows_per_second=rate,
             remaining_seconds=rows_pending / rate if rows_pending and rate else None,
         )
 
-    def _count_streamed_rows(self) -> int:
-        progress = self._service.copy_progress
-        return progress.rows_copied + progress.rows_repaired
-
     def _sample_rate(self) -> None:
         now = asyncio.get_running_loop().time()
-        self._rate_samples.append((now, self._count_streamed_rows()))
+        self._rate_samples.append((now, self._service.stream_progress.rows_streamed))
         # An idle period before the handoff must not lower its rate.
         samples = self._rate_samples
         while len(samples) > 2 and (samples[0][0] < now - _RATE_SECONDS or samples[0][1] == samples[1][1]):

@@ -95,7 +95,7 @@ class BatchClient:
         for result, token_range, root in zip(results, ranges, roots, strict=True):
             result.purge_version = watermarks.get_confirmed_version(token_range)
             result.purge_watermarks = tombstones.versions_in_buckets(purge_watermarks, result.buckets)
-            result.is_equal = not context.leases.is_leased(context.keyspace, token_range)
+            result.is_equal = not context.peer_service.is_leased(context.keyspace, token_range)
             entries[result] = _encode_entry(result, root)
         failures: dict[str, str] = {}
 

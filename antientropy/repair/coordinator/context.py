@@ -39,7 +39,7 @@ class RepairContext:
     """The write fence, repaired watermarks and purge watermarks of the local store."""
     membership: Membership
     transport: PeerTransport
-    leases: PeerService
+    peer_service: PeerService
     """The local peer service, which holds the leases of both this coordinator and remote coordinators."""
     executor: Executor
     throttle: ThrottleFunction

@@ -73,5 +73,5 @@ class ScanClient:
 
     async def _poll(self, endpoint: str) -> pb.ScanResponse:
         if endpoint == self._context.local_endpoint:
-            return await self._context.leases.scanner.handle(self._request)
+            return await self._context.peer_service.scanner.handle(self._request)
         return await self._context.create_client(endpoint, ALL_TOKENS, 0, self._progress).scan(self._request)

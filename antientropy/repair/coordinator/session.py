@@ -158,7 +158,7 @@ class RepairSession:
             StaleReplicaError: The local replica is stale and must not participate.
             StoreError: The local store failed. Rows that were already applied are kept.
         """
-        conflict = self._context.leases.acquire_lease(self._context.keyspace, self._tokens, self._session_id)
+        conflict = self._context.peer_service.acquire_lease(self._context.keyspace, self._tokens, self._session_id)
         if conflict is not None:
             holder = conflict.owner or "another node"
             raise RangeLeasedError(f"an overlapping range on this node is held by a repair that {holder} coordinates")
@@ -176,7 +176,7 @@ class RepairSession:
         try:
             await self._close_snapshot()
         finally:
-            self._context.leases.release_lease(self._session_id)
+            self._context.peer_service.release_lease(self._session_id)
             await self._close_sessions()
 
     async def _run_steps(self) -> SessionResult:
@@ -508,9 +508,9 @@ class RepairSession:
     async def _renew_local_lease(self) -> None:
         while True:
             await asyncio.sleep(limits.LEASE_RENEWAL_SECONDS)
-            if not self._context.leases.renew_lease(self._session_id):
+            if not self._context.peer_service.renew_lease(self._session_id):
                 # The lease expired while this process was stalled. If another repair took it, the peers report that.
-                self._context.leases.acquire_lease(self._context.keyspace, self._tokens, self._session_id)
+                self._context.peer_service.acquire_lease(self._context.keyspace, self._tokens, self._session_id)
 
     async def _close_snapshot(self) -> None:
         snapshot, self._snapshot = self._snapshot, None

@@ -56,13 +56,11 @@ _LEASE_POLL_SECONDS: Final = 0.02
 
 
 @dataclass(slots=True)
-class CopyProgress:
-    """The progress of the bulk copies that a node sends and receives, and the rows of its repair sessions."""
+class StreamProgress:
+    """The rows that a node streams in bulk copies and in repair sessions, whichever node coordinates them."""
 
-    rows_copied: int = 0
-    """The number of rows that bulk copies have sent or received since the service started."""
-    rows_repaired: int = 0
-    """The number of rows that this node has sent or received in repair sessions, whichever node coordinated them."""
+    rows_streamed: int = 0
+    """The number of rows sent or received since the service started."""
     rows_pending: int = 0
     """The number of rows that running copies have yet to send or receive, by the source's count at their start."""
 
@@ -73,7 +71,7 @@ class CopyProgress:
 
         def record(row_count: int) -> None:
             nonlocal pending_count
-            self.rows_copied += row_count
+            self.rows_streamed += row_count
             self.rows_pending -= min(row_count, pending_count)
             pending_count -= min(row_count, pending_count)
 
@@ -87,7 +85,7 @@ class CopyProgress:
 class CopySource:
     """Handles Copy requests."""
 
-    def __init__(self, registry: SessionRegistry, progress: CopyProgress) -> None:
+    def __init__(self, registry: SessionRegistry, progress: StreamProgress) -> None:
         self._registry = registry
         self._progress = progress
 
@@ -158,7 +156,7 @@ def _read_chunks(
 class CopyReceiver:
     """Runs one copy from ``source`` into the local replica of ``keyspace``."""
 
-    def __init__(self, registry: SessionRegistry, progress: CopyProgress, keyspace: str, source: str) -> None:
+    def __init__(self, registry: SessionRegistry, progress: StreamProgress, keyspace: str, source: str) -> None:
         self._registry = registry
         self._progress = progress
         self._keyspace = keyspace

@@ -44,7 +44,7 @@ from antientropy.repair.history import RepairedRange, build_history_response
 from antientropy.repair.membership import Membership
 from antientropy.repair.models import RepairStatistics
 from antientropy.repair.participant import batches
-from antientropy.repair.participant.bulk_copy import CopyProgress, CopyReceiver, CopySource
+from antientropy.repair.participant.bulk_copy import CopyReceiver, CopySource, StreamProgress
 from antientropy.repair.participant.scans import Scanner
 from antientropy.repair.participant.sessions import (
     Lease,
@@ -76,7 +76,7 @@ class RowHandlers:
     releases it.
     """
 
-    def __init__(self, registry: SessionRegistry, progress: CopyProgress) -> None:
+    def __init__(self, registry: SessionRegistry, progress: StreamProgress) -> None:
         self._registry = registry
         self._progress = progress
 
@@ -99,7 +99,7 @@ class RowHandlers:
             for piece in pacer.split_chunk(chunk.message):
                 await self._wait_for_throttle(session, piece.ByteSize())
                 yield piece
-            self._progress.rows_repaired += chunk.row_count
+            self._progress.rows_streamed += chunk.row_count
         if skipped.tokens:
             yield pb.RowColumns(skipped=codec.encode_skipped(skipped))
 
@@ -149,7 +149,7 @@ class RowHandlers:
             replica = self._registry.replicas[session.keyspace]
             rows_applied += await replica.apply_rows(rows, skipped, self._registry.run_in_thread)
             rows_received += len(rows)
-            self._progress.rows_repaired += len(rows)
+            self._progress.rows_streamed += len(rows)
             if len(skipped.tokens) > TOKENS_PER_REQUEST_MAX:
                 raise PeerMessageError(f"more than {TOKENS_PER_REQUEST_MAX} rows of one stream cannot be stored")
         assembler.finish()
@@ -206,7 +206,7 @@ class RowHandlers:
                 yield pb.SendResponse(rows_sent=sent_counts[-1])
             try:
                 result = push_task.result()
-                self._progress.rows_repaired += result.rows_sent
+                self._progress.rows_streamed += result.rows_sent
                 response = pb.SendResponse(
                     rows_sent=result.rows_sent,
                     rows_applied=result.rows_applied,
@@ -279,9 +279,9 @@ class PeerService:
         )
         self.scanner: Final = Scanner(self._registry)
         self._validator = Validator(self._registry)
-        self.copy_progress: Final = CopyProgress()
-        self._row_handlers = RowHandlers(self._registry, self.copy_progress)
-        self._copy_source = CopySource(self._registry, self.copy_progress)
+        self.stream_progress: Final = StreamProgress()
+        self._row_handlers = RowHandlers(self._registry, self.stream_progress)
+        self._copy_source = CopySource(self._registry, self.stream_progress)
         self._log_limiter = LogLimiter()
         self.cluster_handlers: dict[str, Callable[[Any], Awaitable[Message]]] = {}
         """The handlers of the unary methods that only the members of a sharded cluster serve, by method name."""
@@ -317,7 +317,7 @@ class PeerService:
 
     async def copy(self, keyspace: str, source: str, partitions: Collection[int]) -> None:
         """Lease ``partitions`` on this node, and copy them from ``source``."""
-        await CopyReceiver(self._registry, self.copy_progress, keyspace, source).run(partitions)
+        await CopyReceiver(self._registry, self.stream_progress, keyspace, source).run(partitions)
 
     # --- lifecycle ---
 

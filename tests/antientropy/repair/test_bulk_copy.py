@@ -90,8 +90,8 @@ async def test_requested_partitions_are_copied(open_store: Callable[..., Store])
         await cluster[1].service.copy("kv", cluster[0].endpoint, [partition for partition in ALL if partition % 4])
         assert target.scan() == [wanted[0], newer, *wanted[2:]]
         for node in cluster.nodes:
-            progress = node.service.copy_progress
-            assert (progress.rows_copied, progress.rows_pending) == (len(wanted), 0)
+            progress = node.service.stream_progress
+            assert (progress.rows_streamed, progress.rows_pending) == (len(wanted), 0)
         last_update = (await run_repair(cluster[1]))[-1]
         assert last_update.state is RepairState.COMPLETED
         assert last_update.statistics.rows_moved == len(rows) - len(wanted) + 1
@@ -124,7 +124,7 @@ async def test_a_partition_that_is_half_full_is_not_sent() -> None:
     async with memory_cluster(fill(ROWS), fill([*present])) as cluster:
         await start_copy(cluster)
         assert set(cluster[1].store.scan()) == present | set(missing)
-        assert cluster[0].service.copy_progress.rows_copied == len(missing) + 1
+        assert cluster[0].service.stream_progress.rows_streamed == len(missing) + 1
 
 
 async def test_a_row_that_the_receiver_rejects_does_not_stop_the_copy(open_store: Callable[..., Store]) -> None:
@@ -138,7 +138,7 @@ async def test_both_sides_obey_the_throttle(throttled: int) -> None:
     async with memory_cluster(fill(ROWS), MemoryRowStore()) as cluster:
         cluster[throttled].service.throttle.set_limit(1)
         copy = start_copy(cluster)
-        await wait_until(lambda: cluster[1].service.copy_progress.rows_pending == len(ROWS))
+        await wait_until(lambda: cluster[1].service.stream_progress.rows_pending == len(ROWS))
         assert not (await asyncio.wait({copy}, timeout=0.3))[0]
         cluster[throttled].service.throttle.set_limit(None)
         await copy
@@ -187,7 +187,7 @@ async def test_receivers_do_not_block_each_other(monkeypatch: pytest.MonkeyPatch
     async with memory_cluster(fill(ROWS), MemoryRowStore(), MemoryRowStore()) as cluster:
         gate, copies = Gate(cluster[0], monkeypatch), [start_copy(cluster, 1), start_copy(cluster, 2)]
         await wait_until(lambda: gate.waiting_count == 2)
-        assert cluster[0].service.copy_progress.rows_pending == 2 * len(ROWS)
+        assert cluster[0].service.stream_progress.rows_pending == 2 * len(ROWS)
         gate.opened.set()
         await asyncio.gather(*copies)
         assert cluster.is_converged()
@@ -202,7 +202,7 @@ async def test_expired_tombstones_are_not_copied(purged: int) -> None:
             set_watermarks(node, repaired=9, purged=5 if number == purged else 0)
         await start_copy(cluster)
         assert cluster[1].store.scan() == sort_rows(kept)
-        assert cluster[0].service.copy_progress.rows_copied == len(kept)
+        assert cluster[0].service.stream_progress.rows_streamed == len(kept)
         assert (cluster[1].service.peer_service.watermarks["kv"].read().purge_watermarks == 5).all()
 
 
@@ -224,7 +224,7 @@ async def test_tombstone_is_not_purged_while_a_copy_could_deliver_the_row_that_i
     tombstone = Row(ROWS[0].key, ROWS[0].version + 1, b"", deleted=True)
     async with memory_cluster(fill(ROWS), fill([tombstone]), config=TIMESTAMPS) as cluster:
         gate, copy = Gate(cluster[0], monkeypatch), start_copy(cluster)
-        await wait_until(lambda: gate.waiting_count == 1 and cluster[1].service.copy_progress.rows_pending > 0)
+        await wait_until(lambda: gate.waiting_count == 1 and cluster[1].service.stream_progress.rows_pending > 0)
         set_watermarks(cluster[1], repaired=tombstone.version + 1, purged=tombstone.version + 1)
         assert await cluster[1].service._maintenance.purge("kv") == 0
         gate.opened.set()
@@ -284,7 +284,7 @@ async def test_no_row_of_an_invalid_message_is_stored(
 async def test_an_interrupted_copy_releases_everything(ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(fill(ROWS), MemoryRowStore(), config=RepairConfig(rpc_timeout_seconds=0.05)) as cluster:
         gate, copy = Gate(cluster[0], monkeypatch), start_copy(cluster)
-        await wait_until(lambda: gate.waiting_count == 1 and cluster[1].service.copy_progress.rows_pending > 0)
+        await wait_until(lambda: gate.waiting_count == 1 and cluster[1].service.stream_progress.rows_pending > 0)
         error_type: type[BaseException] = PeerError
         if ending == "cancel":
             error_type = asyncio.CancelledError
@@ -299,4 +299,4 @@ async def test_an_interrupted_copy_releases_everything(ending: str, monkeypatch:
         with pytest.raises(error_type):
             await copy
         assert not cluster[1].service.peer_service.is_leased("kv", FULL)
-        await wait_until(lambda: not any(node.service.copy_progress.rows_pending for node in cluster.nodes))
+        await wait_until(lambda: not any(node.service.stream_progress.rows_pending for node in cluster.nodes))
