@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import pytest
 
 from antientropy import MemoryRowStore, TokenRange
+from antientropy.core.tokens import Buckets, TokenSet
+from antientropy.core.tombstones import Watermarks
+from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
+from antientropy.repair.coordinator.session import RepairSession
+from antientropy.replica.indexed import Replica, ReplicaSnapshot
+from antientropy.replica.watermarks import WatermarkStore
 from antientropy.sharded.core.quorum import View
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.options import STORE_SECONDS, Options
@@ -17,12 +26,14 @@ from tests.simulation.tenures import Reign, Tenures
 
 #: Several seeds are tried, because an unrelated change can alter the course of a run.
 SEEDS = (4, 13, 21, 22, 15, 24, 1, 2, 3, 5, 6, 7, 8)
+#: These seeds of the store have the real placement, with which sessions are shared.
+SHARED_SESSION_SEEDS = (28, 16, 20, 24, 19, 26, 3)
 
 
-def assert_detected(*invariants: str, **options: Any) -> None:
+def assert_detected(*invariants: str, seeds: Sequence[int] = SEEDS, **options: Any) -> None:
     """Fail unless a seed violates one of ``invariants``."""
     violations = []
-    for seed in SEEDS:
+    for seed in seeds:
         violation = run_seed(Options(seed=seed, **options)).violation
         if violation is not None and violation.invariant in invariants:
             return
@@ -94,6 +105,65 @@ def test_store_that_drops_too_many_rows_is_detected(monkeypatch: pytest.MonkeyPa
     drop_range = MemoryRowStore.drop_range
     monkeypatch.setattr(MemoryRowStore, "drop_range", lambda store, _range: drop_range(store, TokenRange.full()))
     assert_detected("lost_row", store=True, seconds=STORE_SECONDS)
+
+
+def assert_gap_detected(*invariants: str) -> None:
+    assert_detected(*invariants, seeds=SHARED_SESSION_SEEDS, store=True, seconds=STORE_SECONDS)
+
+
+@pytest.mark.slow
+def test_repair_that_gives_a_session_the_span_of_its_ranges_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TokenSet, "of", lambda *ranges: TokenSet((TokenSet(ranges).span,)))
+    assert_gap_detected("gap_included")
+
+
+@pytest.mark.slow
+def test_session_that_treats_the_span_as_its_range_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    create = RepairSession.__init__
+
+    def create_for_span(
+        session: RepairSession, context: Any, progress: Any, tokens: TokenSet, *rest: Any, **options: Any
+    ) -> None:
+        create(session, context, progress, TokenSet.of(tokens.span), *rest, **options)
+
+    monkeypatch.setattr(RepairSession, "__init__", create_for_span)
+    assert_gap_detected("gap_watermark", "gap_read")
+
+
+@pytest.mark.slow
+def test_watermarks_that_are_adopted_in_gaps_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    admit = WatermarkStore.admit_session
+
+    def admit_span(store: WatermarkStore, peers: Any, buckets: Buckets, **options: Any) -> Watermarks:
+        span = np.logical_or.accumulate(buckets) & np.logical_or.accumulate(buckets[::-1])[::-1]
+        return admit(store, peers, span, **options)
+
+    monkeypatch.setattr(WatermarkStore, "admit_session", admit_span)
+    assert_gap_detected("gap_watermark")
+
+
+@pytest.mark.slow
+def test_snapshot_that_includes_gaps_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    snapshot = Replica.snapshot
+
+    def snapshot_span(replica: Replica, tokens: TokenSet, *rest: Any) -> ReplicaSnapshot:
+        return snapshot(replica, TokenSet.of(tokens.span), *rest)
+
+    monkeypatch.setattr(Replica, "snapshot", snapshot_span)
+    assert_gap_detected("gap_read")
+
+
+@pytest.mark.slow
+def test_confirmation_that_includes_gaps_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    confirm = BatchClient.confirm
+
+    async def confirm_span(client: BatchClient, results: Sequence[ValidatedRange]) -> None:
+        if results:
+            span = TokenRange(results[0].selection.token_range.first, results[-1].selection.token_range.last)
+            await confirm(client, [replace(results[0], selection=replace(results[0].selection, token_range=span))])
+
+    monkeypatch.setattr(BatchClient, "confirm", confirm_span)
+    assert_gap_detected("gap_confirmed")
 
 
 @pytest.mark.slow

@@ -33,8 +33,9 @@ from tests.simulation.store.faults import STORE_FAULTS
 #: In 8901203, a member learns that a node has moved and left before it notices the crash at the old address.
 #: In 871036, a node joins through a member that has convicted all others, and that then falls silent.
 GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203, 871036)
+#: Seed 28 has the real placement, several data centers and shared sessions.
 #: The last seed once made a coordinator finish its decommission during a request.
-STORE_SEEDS = (*range(8), 8910036)
+STORE_SEEDS = (*range(8), 28, 8910036)
 #: The first of these seeds recycles members, and the others inject faults.
 #: In 881045, the only seed is replaced while another node knows no peer.
 LEADER_SEEDS = (0, 18, 129, 925, 881045)
@@ -69,6 +70,7 @@ def test_store_is_linearizable_and_comes_to_rest() -> None:
         counts = assert_no_violation(Options(seed=seed, store=True, seconds=STORE_SECONDS))
         covered.update(name for name, count in counts.items() if count)
     assert covered >= {"writes", "reads", "requests that had to succeed", "rows dropped", "tombstones purged"}
+    assert covered >= {"shared sessions", "seeds with several data centers"}
 
 
 @pytest.mark.slow

@@ -2,5 +2,6 @@
 
 Clients read and write a few keys (``clients``) while an operator changes the cluster and things fail (``faults``). The
 history of each key must be linearizable (``history``), and every change to a store is checked against what the clients
-were promised (``oracle``). Then the faults end, and the cluster must come to rest by itself (``phases``).
+were promised (``oracle``). Repair sessions must stay within their ranges (``gaps``). Then the faults end, and the
+cluster must come to rest by itself (``phases``).
 """

@@ -21,6 +21,8 @@ T = TypeVar("T")
 
 #: The kinds of requests and their weights.
 _KINDS: Final = {"put": 30, "write": 20, "get": 22, "read": 20, "scan": 3, "local read": 5}
+#: With the real placement, a scan takes over a hundred calls, and repairs the differences that sessions should find.
+_REAL_PLACEMENT_KINDS: Final = {**_KINDS, "scan": 0.5}
 #: The probability that a client sends another request for the same key through another node.
 _FOLLOW_UP_FRACTION: Final = 0.6
 
@@ -31,6 +33,7 @@ class Clients:
     def __init__(self, world: StoreWorld) -> None:
         self._world = world
         self._histories: dict[bytes, list[Operation]] = {key: [] for key in world.keys}
+        self._kinds = _REAL_PLACEMENT_KINDS if world.has_real_placement else _KINDS
         self._values = (b"v%d" % number for number in count())
         self._loop = get_running_virtual_loop()
 
@@ -45,8 +48,11 @@ class Clients:
                 await world.wait_for_transition(min(wait_seconds, deadline - self._loop.time() + 0.001))
             # No later request repairs these writes, so a replica that misses one must catch up by itself.
             machines = [machine for machine in world.hosts if machine.running and not machine.paused]
-            for machine, key in zip(machines, world.keys[: len(world.keys) // 2], strict=False):
-                group.create_task(self._write(machine, {key: next(self._values)}), name="client")
+            keys = world.keys[: len(world.keys) // 2]
+            for index, machine in enumerate(machines[: len(keys)]):
+                # A session is shared only if several ranges differ.
+                batch = keys[index :: len(machines)] if world.has_real_placement else [keys[index]]
+                group.create_task(self._write(machine, {key: next(self._values) for key in batch}), name="client")
 
     async def send_series(self, rng: Random) -> None:
         """Send a few requests that involve the same key, one after the other."""
@@ -54,8 +60,10 @@ class Clients:
         # A key that is written often hides the loss of its older rows, so the last keys are chosen rarely.
         key = min(rng.choices(world.keys, k=2), key=world.keys.index)
         while machines := [machine for machine in world.hosts if machine.running and not machine.paused]:
-            machine, (kind,) = rng.choice(machines), rng.choices(list(_KINDS), list(_KINDS.values()))
-            keys = [key] if kind in {"put", "get"} else list(dict.fromkeys([key, *rng.choices(world.keys, k=3)]))
+            machine, (kind,) = rng.choice(machines), rng.choices(list(self._kinds), list(self._kinds.values()))
+            other_count = max(3, len(world.keys) // 2) if kind == "write" and world.has_real_placement else 3
+            others = [] if kind in {"put", "get"} else rng.choices(world.keys, k=other_count)
+            keys = list(dict.fromkeys([key, *others]))
             if kind in {"put", "write"}:
                 values = [None if rng.random() < world.swarm.delete_fraction else next(self._values) for _ in keys]
                 await self._write(machine, dict(zip(keys, values, strict=True)))

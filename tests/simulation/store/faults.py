@@ -18,12 +18,11 @@ from antientropy import ShardedNode
 from antientropy.errors import ClusterError
 from tests.simulation import faults
 from tests.simulation.store.machine import StoreMachine
-from tests.simulation.store.world import StoreWorld
+from tests.simulation.store.world import MEMBERS_MAX, StoreWorld
 from tests.simulation.violation import Violation
 
 StoreFault = Callable[[StoreWorld, StoreMachine, Random, float], Awaitable[None]]
 
-_MEMBERS_MAX: Final = 5
 _FACTORS: Final = (1, 2, 3, 5)
 #: The number of attempts at a removal, which is rejected until the member has been down for a while.
 _REMOVE_ATTEMPTS: Final = 5
@@ -38,7 +37,7 @@ _REJECTION_SECONDS: Final = 10.0
 
 async def join(world: StoreWorld, _machine: StoreMachine, rng: Random, _seconds: float) -> None:
     """Add one or two nodes concurrently, some at addresses that other nodes have had."""
-    machines = [world.add_machine() for _ in range(min(rng.choice([1, 1, 2]), _MEMBERS_MAX - len(world.members)))]
+    machines = [world.add_machine() for _ in range(min(rng.choice([1, 1, 2]), MEMBERS_MAX - len(world.members)))]
     # A new node replaces the member that is listed at its address, which must not be one that has only moved.
     host_ids = {machine.host_id for machine in world.members}
     entries = [entry for machine in world.members for entry in machine.disk.roster.members.values()]
@@ -51,7 +50,7 @@ async def join(world: StoreWorld, _machine: StoreMachine, rng: Random, _seconds:
 
 async def decommission(world: StoreWorld, machine: StoreMachine, rng: Random, seconds: float) -> None:
     """Decommission the node, after adding another if it is needed, and often cancel that after a while."""
-    if len(world.members) <= max(world.oracle.factors) < _MEMBERS_MAX:
+    if len(world.members) <= max(world.oracle.factors) < MEMBERS_MAX:
         await world.revive(world.add_machine())
         while len(machine.disk.roster.staying_members) <= max(world.oracle.factors):
             await world.hold_fault(0.5)

@@ -4,25 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Final
 
-from antientropy import MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
+from antientropy import MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode, TokenRange
+from antientropy.core.merkle import Root
 from antientropy.errors import StoreClosedError, StoreError
 from antientropy.repair.rpc import memory as repair_transport
-from antientropy.replica.indexed import Replica
+from antientropy.replica.indexed import Replica, ReplicaSnapshot
 from antientropy.sharded.codec import decode_roster
 from antientropy.sharded.ring import ROSTER_KEY
 from antientropy.stores.base import RowHeader
-from antientropy.stores.memory import _Table
+from antientropy.stores.memory import MemoryReader, _Table, _View
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper
 from tests.simulation.machine import Machine
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import Process
+from tests.simulation.store import gaps
 from tests.simulation.store.oracle import Disk, Oracle
 
 #: Clocks usually differ by up to 2 s. A write that is delayed for longer than the rest is rejected, which is harmless.
@@ -145,12 +148,32 @@ class _SimulatedStore(MemoryRowStore):
     def __init__(self, machine: StoreMachine, process: Process) -> None:
         super().__init__()
         self._machine, self._process = machine, process
+        self.disk = machine.disk
         self._table = _ObservedTable(machine.disk, machine.oracle)
         self._loaded_watermarks = self._commit_count = None  # Both are loaded from the metadata on first use.
 
     def _begin_write(self) -> AbstractContextManager[_Table]:
         self._machine.check_write(self._process)
         return super()._begin_write()
+
+    def _open_reader(self) -> MemoryReader:
+        return _ObservedReader(self._table.share(), self.disk)
+
+
+class _ObservedReader(MemoryReader):
+    """A reader that reports the ranges and the rows that it reads."""
+
+    def __init__(self, view: _View, disk: Disk) -> None:
+        super().__init__(view)
+        self._disk = disk
+
+    def iter_headers(self, token_range: TokenRange) -> Iterable[RowHeader]:
+        gaps.check_read(self._disk.name, [token_range])
+        return super().iter_headers(token_range)
+
+    def load_row(self, header: RowHeader) -> Row:
+        gaps.check_read(self._disk.name, [TokenRange(header.token, header.token)])
+        return super().load_row(header)
 
 
 class _ObservedTable(_Table):
@@ -165,20 +188,42 @@ class _ObservedTable(_Table):
 
     def put(self, header: RowHeader, row: Row, previous: RowHeader | None) -> None:
         super().put(header, row, previous)
+        gaps.check_write(self._disk.name, header.token)
         self._oracle.record_stored(self._disk, row)
 
     def delete(self, header: RowHeader) -> None:
         super().delete(header)
+        gaps.check_write(self._disk.name, header.token)
         self._oracle.record_removed(self._disk, header.key)
 
     def put_metadata(self, name: str, value: bytes) -> None:
+        gaps.check_metadata(self._disk.name, name, self.metadata.get(name), value)
         super().put_metadata(name, value)
         if name == ROSTER_KEY:
             self._oracle.record_roster(self._disk, decode_roster(pb.Roster.FromString(value)))
 
 
 class SynchronousReplica(Replica):
-    """A replica that waits for the thread that builds its index, because a thread finishes at an arbitrary time."""
+    """A replica that waits for the thread that builds its index, because a thread finishes at an arbitrary time.
+
+    It also reports the reads that the index serves without the store.
+    """
+
+    @property
+    def _disk(self) -> Disk:
+        assert isinstance(self.store, _SimulatedStore)
+        return self.store.disk
+
+    def roots(self, ranges: Sequence[TokenRange], *arguments: Any, **options: Any) -> tuple[int, list[Root]]:
+        """Compute the roots of ``ranges``."""
+        gaps.check_read(self._disk.name, ranges)
+        return super().roots(ranges, *arguments, **options)
+
+    def snapshot(self, *arguments: Any, **options: Any) -> ReplicaSnapshot:
+        """Take a snapshot of the rows and the index."""
+        snapshot = super().snapshot(*arguments, **options)
+        gaps.check_snapshot(self._disk.name, snapshot.root.count, [row.token for row in self._disk.rows.values()])
+        return snapshot
 
     def rebuild(self, epoch: int | None = None, *, tree_depth: int | None = None) -> Future[None]:
         """Rebuild the index, and block until the rebuild has finished."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from random import Random
 from typing import Final
@@ -23,6 +23,8 @@ _REST_TIMEOUT_SECONDS: Final = 240.0
 _POLL_SECONDS: Final = 1.0
 #: The time for which a removed node that still runs is left alone after healing, to see whether it does any harm.
 _REMOVED_GRACE_SECONDS: Final = 5.0
+#: With the real placement, the fraction of repairs that cover all ranges of a node, which can then share sessions.
+_WHOLE_NODE_FRACTION: Final = 0.7
 #: The fraction of seeds that end by purging all tombstones, which takes long.
 _PURGE_FRACTION: Final = 0.2
 #: The number of rounds of repairs after which all tombstones must be gone, even those from a clock that was ahead.
@@ -88,8 +90,9 @@ async def _run_repairs(world: StoreWorld, seconds: float) -> None:
     while rate and loop.time() + (wait_seconds := rng.expovariate(rate)) < deadline:
         await asyncio.sleep(wait_seconds)
         key = rng.choice(_list_deleted_keys(world) or world.keys)
+        is_whole_node = world.has_real_placement and rng.random() < _WHOLE_NODE_FRACTION
         for _ in range(rng.choice([1, 2, 2])):
-            await world.repair(key)
+            await world.repair(key, is_whole_node=is_whole_node)
 
 
 def _list_deleted_keys(world: StoreWorld) -> list[bytes]:
@@ -203,14 +206,32 @@ def _list_unequal_keys(world: StoreWorld) -> list[bytes]:
 
 
 def _check_placement(world: StoreWorld) -> None:
-    """Check that all nodes name the same owners, in as many racks as possible, and that only those have the rows."""
+    """Check that all nodes name the same owners, that those are spread out, and that only those have the rows."""
     members = world.members
     factor = members[0].disk.roster.replication_factor
-    rack_count = min(factor, len({machine.settings["rack"] for machine in members}))
+    world.counts["seeds with several data centers"] += len(_group_racks(members)) > 1
     for key in world.keys:
         answers = {frozenset(machine.running.replicas(key)) for machine in members if machine.running}
         holders = [machine for machine in members if machine.disk.get_state(key) or key in machine.disk.rows]
-        endpoints, racks = frozenset(one.endpoint for one in holders), {one.settings["rack"] for one in holders}
-        if answers != {endpoints} or len(holders) != factor or len(racks) != rack_count:
-            detail = f"{key!r} needs {factor} owners in {rack_count} racks, is on {endpoints}, and belongs on {answers}"
-            raise Violation("misplaced_row", detail)
+        endpoints = frozenset(machine.endpoint for machine in holders)
+        if answers != {endpoints} or len(holders) != factor:
+            raise Violation(
+                "misplaced_row", f"{key!r} needs {factor} owners, is on {endpoints}, and belongs on {answers}"
+            )
+        if not _is_spread_out(used := _group_racks(holders), available := _group_racks(members)):
+            raise Violation("misplaced_row", f"{key!r} is in the racks {used}, although there are {available}")
+
+
+def _group_racks(machines: Iterable[StoreMachine]) -> dict[str, list[str]]:
+    """Return the rack of each machine, by data center."""
+    racks: dict[str, list[str]] = {}
+    for machine in machines:
+        racks.setdefault(machine.settings.get("datacenter", ""), []).append(machine.settings["rack"])
+    return racks
+
+
+def _is_spread_out(used: Mapping[str, list[str]], available: Mapping[str, list[str]]) -> bool:
+    """Return True if the copies are in as many data centers as possible, and within each in as many racks."""
+    if len(used) != min(sum(map(len, used.values())), len(available)):
+        return False
+    return all(len(set(racks)) == min(len(racks), len(set(available[name]))) for name, racks in used.items())

@@ -8,8 +8,10 @@ import sys
 import traceback
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import aclosing, contextmanager, suppress
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from random import Random
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -23,14 +25,18 @@ from gossiper.core.dissemination import rumours
 from tests.simulation.machine import Machine
 from tests.simulation.options import Options
 from tests.simulation.process import KilledError, get_current_process
+from tests.simulation.store.gaps import observe_sessions
 from tests.simulation.store.machine import StoreMachine, SynchronousReplica
 from tests.simulation.store.oracle import Disk, Oracle
 from tests.simulation.violation import Violation
 from tests.simulation.world import World
 
-#: In most seeds, this many adjacent partitions are placed as one, so that a repair has few ranges.
+#: The number of members beyond which no node is added, unless it takes the place of another.
+MEMBERS_MAX: Final = 5
+#: The fraction of seeds that place each partition by itself, as a real cluster does.
+_REAL_PLACEMENT_FRACTION: Final = 1 / 3
+#: In the other seeds, this many adjacent partitions are placed as one, which takes less CPU time.
 _BLOCK_SIZE: Final = 64
-_EXACT_PLACEMENT_FRACTION: Final = 0.02
 #: The fraction of seeds in which gossip pushes the nodes' values. Rounds take fewer messages and leave staler views.
 _PUSH_FRACTION: Final = 0.05
 #: The number of failed starts after which a replacement joins as an ordinary new node.
@@ -47,6 +53,11 @@ class StoreWorld(World):
         super().__init__(options, directory)
         rng = self.create_rng("cluster")
         self.keys = [b"k%d" % number for number in rng.sample(range(1_000), self.swarm.keys)]
+        self.has_real_placement = rng.random() < _REAL_PLACEMENT_FRACTION
+        self._block_size = 1 if self.has_real_placement else _BLOCK_SIZE
+        self._datacenter_count = 1
+        if self.has_real_placement:
+            self._enlarge_cluster(self.create_rng("real placement"))
         self.oracle = Oracle(self.keys, self.swarm.replication_factor, self.report, self.log, self.counts)
         self.oracle.on_transition = self._announce_transition
         self.hosts: list[StoreMachine] = []
@@ -61,16 +72,26 @@ class StoreWorld(World):
         """The time since which all nodes have been up and connected, or None if they are not."""
         self._fault_count, self._faults_ended_at = 0, 0.0
         self._transition_waiters: list[asyncio.Future[Disk]] = []
-        self._block_size = 1 if rng.random() < _EXACT_PLACEMENT_FRACTION else _BLOCK_SIZE
         self._quiet_keys = () if rng.random() < _PUSH_FRACTION else tuple(INITIAL_VALUES)
         # Slow exchanges keep views different and partitions filling for long enough that requests meet them.
         self.network.method_seconds_max["ExchangeRoster"] = rng.choice([0.0, 0.3, 0.6])
         self._rack_count = rng.choice([1, 1, 2, 3])
         self._forget_seconds = rng.choice([15.0, 86_400.0])
 
+    def _enlarge_cluster(self, rng: Random) -> None:
+        """Add nodes, keys and data centers.
+
+        A shared session needs more nodes than copies, and several differing ranges with the same replicas.
+        """
+        nodes = max(self.swarm.nodes, min(self.swarm.replication_factor + rng.choice([1, 1, 2]), MEMBERS_MAX))
+        self.keys += [b"k%d" % number for number in rng.sample(range(1_000, 2_000), rng.choice([6, 12, 24]))]
+        self.swarm = replace(self.swarm, nodes=self.options.nodes or nodes, keys=len(self.keys))
+        self._datacenter_count = rng.choice([1, 1, 2, 3])
+        self.counts["seeds with real placement"] += 1
+
     @contextmanager
     def patch_library(self) -> Iterator[None]:
-        """Adapt the library's delays, place blocks, build indexes without threads, and check logs."""
+        """Adapt the library's delays, place blocks, build indexes without threads, and check logs and sessions."""
 
         @cache
         def assign_blocks(candidates: frozenset[Candidate], replication_factor: int) -> tuple[tuple[str, ...], ...]:
@@ -95,6 +116,7 @@ class StoreWorld(World):
             patch.object(logging.Logger, "error", check_log),
             patch("antientropy.sharded.core.roster.assign_owners", assign_blocks),
             patch("antientropy.repair.service.Replica", SynchronousReplica),
+            observe_sessions(self.report, self.counts),
         ):
             yield
 
@@ -113,6 +135,8 @@ class StoreWorld(World):
             "forget_seconds": self._forget_seconds,
             "rack": f"rack{rng.randrange(self._rack_count)}",
         }
+        if self._datacenter_count > 1:
+            settings["datacenter"] = f"dc{rng.randrange(self._datacenter_count)}"
         schedule = SchedulerSettings(period_seconds=self.swarm.repair_period_seconds)
         machine = StoreMachine(number, self.network, directory, rng, settings, oracle=self.oracle, schedule=schedule)
         if number <= self.swarm.nodes:
@@ -195,11 +219,14 @@ class StoreWorld(World):
         self.counts[f"{name} succeeded"] += 1
         return True
 
-    async def repair(self, key: bytes) -> bool:
-        """Repair the partition of ``key`` on one of its holders, and return True if the repair completed."""
+    async def repair(self, key: bytes, *, is_whole_node: bool = False) -> bool:
+        """Repair the partition of ``key`` on one of its holders, and return True if the repair completed.
+
+        If ``is_whole_node`` is set, the repair covers all ranges of that holder, as ``nodetool repair`` does.
+        """
 
         async def run_repair(node: ShardedNode) -> None:
-            options = RepairOptions(token_ranges=(PARTITION_RANGES[partition_of(key)],))
+            options = RepairOptions(token_ranges=() if is_whole_node else (PARTITION_RANGES[partition_of(key)],))
             async with aclosing(node.repair_service.repair(node.keyspace, options)) as updates:
                 last = [update async for update in updates][-1]
             if last.state is not RepairState.COMPLETED:
