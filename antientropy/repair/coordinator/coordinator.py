@@ -274,6 +274,8 @@ class RepairCoordinator:
                     if backoff_seconds == _BACKOFF_BASE_SECONDS:
                         self.progress.report(f"Waiting: {error}")
                     await self._confirm()
+                    # The ranges that are left are probably all held by one session, and become free together.
+                    queue = deque(_group_ranges([result for group in queue for result in group]))
                     # Randomize the delay so that two conflicting repairs do not keep blocking each other.
                     conflict_count, backoff_seconds = 0, min(2 * backoff_seconds, _BACKOFF_SECONDS_MAX)
                     await asyncio.sleep(backoff_seconds * (0.1 + 0.9 * context.random.random()))
@@ -521,9 +523,9 @@ class RepairCoordinator:
 
 
 def _group_ranges(results: Sequence[ValidatedRange]) -> list[list[ValidatedRange]]:
-    """Group the ascending ranges by their participants. A range that cuts a bucket cannot share a token set."""
+    """Group ranges by their participants, in ascending order. A range that cuts a bucket cannot share a token set."""
     groups: dict[object, list[ValidatedRange]] = {}
-    for result in results:
+    for result in sorted(results, key=lambda result: result.selection.token_range):
         cuts_bucket = find_edges(result.selection.token_range, BUCKET_LEVEL)
         key = result if cuts_bucket else (frozenset(result.peers), result.selection.send_only)
         groups.setdefault(key, []).append(result)

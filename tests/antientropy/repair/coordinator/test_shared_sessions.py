@@ -198,15 +198,16 @@ async def test_leased_range_delays_the_others_of_its_session_only_briefly() -> N
         assert [fault.token_ranges for fault in updates[-1].faults] == [(FEW[4],)]
 
 
+@pytest.mark.parametrize(("partitions", "seconds"), [([4], 1), (list(range(256)), 20)])
 @in_virtual_time
-async def test_brief_lease_does_not_split_a_session() -> None:
+async def test_ranges_still_share_a_session_after_waiting_for_a_lease(partitions: list[int], seconds: int) -> None:
     stores = [MemoryRowStore() for _ in range(3)]
     stores[0].apply(make_rows(2_000))
     async with memory_cluster(*stores) as cluster:
         interleave(cluster)
         leases = cluster[1].service.peer_service._registry.leases
-        leases.acquire_partitions("kv", [4], "n2:1")
-        asyncio.get_running_loop().call_later(1, leases.release_partitions, "kv", [4])
+        leases.acquire_partitions("kv", partitions, "n2:1")
+        asyncio.get_running_loop().call_later(seconds, leases.release_partitions, "kv", partitions)
         last = (await run_repair(cluster[0]))[-1]
         assert last.state is RepairState.COMPLETED
         assert last.statistics.round_trips < 30
