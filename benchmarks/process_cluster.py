@@ -33,6 +33,16 @@ def _list_hosts(nodes: int) -> list[str]:
     return [f"10.77.{number // 250}.{number % 250 + 1}" for number in range(nodes)]
 
 
+def count_ip_bytes(net: Path) -> int:
+    """Return the size of all IPv4 packets, with their headers, in the namespace of the directory ``/proc/PID/net``."""
+    return _read_ip_counter(net / "netstat", "IpExt:", "InOctets")
+
+
+def _read_ip_counter(file: Path, group: str, name: str) -> int:
+    names, values = (line.split() for line in file.read_text().splitlines() if line.startswith(group))
+    return int(values[names.index(name)])
+
+
 @contextmanager
 def open_cluster(command: Command, nodes: int, directory: Path) -> Iterator[Cluster]:
     """Yield a cluster that has not been started, in a new network namespace. Its logs are written to ``directory``."""
@@ -186,15 +196,11 @@ class Cluster:
 
     def count_packets(self) -> int:
         """Return the number of packets that the members have sent to each other."""
-        return self._read_ip_counter("snmp", "Ip:", "InReceives")
+        return _read_ip_counter(self._net / "snmp", "Ip:", "InReceives")
 
     def count_ip_bytes(self) -> int:
         """Return the size of those packets, including their IP headers."""
-        return self._read_ip_counter("netstat", "IpExt:", "InOctets")
-
-    def _read_ip_counter(self, file: str, group: str, name: str) -> int:
-        names, values = (line.split() for line in (self._net / file).read_text().splitlines() if line.startswith(group))
-        return int(values[names.index(name)])
+        return count_ip_bytes(self._net)
 
     def count_connections(self) -> list[int]:
         """Return the number of established TCP connections of each member, both incoming and outgoing."""

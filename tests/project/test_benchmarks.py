@@ -239,6 +239,14 @@ def test_equal_shards_are_repaired_without_reading_rows() -> None:
     assert unequal["rows_read"] > 0
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+def test_node_that_missed_writes_receives_its_share_of_them() -> None:
+    (case,) = run_benchmark("missed_writes", "--nodes=4", "--rows=200", "--writes=50")["cases"]
+    assert 0 < case["rows_missed"] == case["rows_streamed"] < 50
+    assert case["bytes"] > 100 * case["rows_streamed"], "the values"
+    assert min(case["round_trips"], case["cpu_seconds"], case["seconds"]) > 0
+
+
 def test_growing_from_three_to_six_nodes_streams_few_extra_rows() -> None:
     (case,) = run_benchmark("sharded_join", "--cases", "1", "--sets", "5")["cases"]
     # The nodes poll, so a busy machine adds calls. The tests of ShardedNode limit their number in virtual time.
