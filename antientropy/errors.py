@@ -168,7 +168,7 @@ class PeerError(RepairError):
 
 
 class SessionLostError(PeerError):
-    """The session expired, was taken over, or was lost when the peer restarted. The range must be compared again."""
+    """The session expired, was taken over, or was lost when the peer restarted. Its tokens must be compared again."""
 
 
 class PeerMessageError(AntiEntropyError):

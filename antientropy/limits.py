@@ -103,7 +103,7 @@ CLOCK_AHEAD_SECONDS_MAX: Final = 60.0
 #: The number of closed sessions whose last reply is cached, at a few hundred bytes each. The cache lets a node
 #: distinguish a late or duplicate message for a closed session from a message for a lost session.
 FINISHED_SESSIONS_MAX: Final = 1_024
-#: The maximum number of open sessions, with or without a snapshot, across all keyspaces. Each leases a disjoint range.
+#: The maximum number of open sessions, with or without a snapshot, across all keyspaces. Their tokens are disjoint.
 OPEN_SESSIONS_MAX: Final = 256
 #: The maximum age of a lease. Repairing a terabyte takes a few hours, so an older lease only blocks other repairs.
 LEASE_AGE_SECONDS_MAX: Final = 24 * 3600.0
@@ -115,7 +115,7 @@ SKIPPED_ROWS_LISTED_MAX: Final = 10
 SKIP_REASON_CHARACTERS_MAX: Final = 400
 #: The length of the reason for a failed scan, which may quote a key and an error of the application.
 SCAN_ERROR_CHARACTERS_MAX: Final = 1_000
-#: The maximum number of changes to its range that a snapshot can undo (33 MB). An updated row counts twice.
+#: The maximum number of changes to its tokens that a snapshot can undo (33 MB). An updated row counts twice.
 SNAPSHOT_CHANGES_MAX: Final = 1_000_000
 #: The maximum number of repaired ranges that a node reports. This is ample, as a cluster has 256 partitions.
 REPAIRED_RANGES_MAX: Final = 1_024

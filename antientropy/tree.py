@@ -11,7 +11,7 @@ from xxhash import xxh3_64_digest
 from antientropy.core import hashing
 from antientropy.core.merkle import FAN_OUT, HashTree, Level, choose_depth
 from antientropy.core.rows import RowDigests
-from antientropy.core.tokens import LEVEL_BITS, TokenRange, ranges_for_nodes
+from antientropy.core.tokens import LEVEL_BITS, TokenRange, ranges_for_nodes, slice_tokens
 
 #: A serialized tree is this header, the leaves, and a checksum of both.
 _HEADER: Final = b"MKT" + bytes([hashing.HASH_VERSION])
@@ -89,8 +89,7 @@ class MerkleTree(Generic[Key]):
             raise ValueError("a deserialized tree has no keys; call keys_in() on the tree that was built from pairs")
         keys: list[Key] = []
         for part in ranges:
-            start = self._tokens.searchsorted(np.uint64(part.first))
-            keys.extend(self._keys[start : self._tokens.searchsorted(np.uint64(part.last), "right")])
+            keys.extend(self._keys[slice_tokens(self._tokens, part)])
         return keys
 
     def to_bytes(self) -> bytes:

@@ -46,13 +46,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from dataclasses import dataclass, field, replace
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from antientropy import limits
+from antientropy.core.differences import RangeDifferences
 from antientropy.core.modes import RepairMode
 from antientropy.core.sync_plan import Difference, RepairPlan, plan_repair
 from antientropy.core.tokens import TOKEN_MAX, TokenRange, TokenSet
@@ -117,6 +118,10 @@ class Finish:
     resume_at: int | None = None
     """The token from which another session must continue, if this one is complete only for the tokens before it."""
 
+    def within(self, token_range: TokenRange) -> Finish:
+        """Return this step with only the remaining rows of one range."""
+        return self if self.remaining is None else replace(self, remaining=self.remaining.within(token_range))
+
     def is_settled(self, version: int) -> bool:
         """Return True if all writes older than `version` have reached every replica or been superseded there."""
         return self.complete and (self.remaining is None or self.remaining.is_settled(version))
@@ -138,15 +143,6 @@ class DiffResult:
     """Whether the roots differ although all rows are equal."""
 
 
-class DifferenceCount(NamedTuple):
-    """The number of differing rows in one range."""
-
-    rows: int = 0
-    """The rows that had to be streamed, or that a preview would stream."""
-    conflicts: int = 0
-    """Those of them for which two replicas had the same version but different content."""
-
-
 @dataclass(slots=True)
 class _PeerState:
     """The state of one peer within a session."""
@@ -156,8 +152,6 @@ class _PeerState:
     diff: DiffResult | None = None
     streamed: Difference | None = None
     """The differences streamed in the last pass. If they reappear unchanged, a replica failed to store the rows."""
-    differing_ranges: set[TokenRange] = field(default_factory=set)
-    """The ranges in which the peer has had differences other than in-flight writes."""
     retries: int = 0
     failure: str = ""
 
@@ -173,6 +167,7 @@ class SessionStateMachine:
         version_at: A function that converts a Unix time to a version. If None, no row is considered to be in flight.
         broken_links: The (source, target) pairs of peers that cannot reach each other. The caller may add to it.
         send_only: The peers, or ``LOCAL``, that receive no rows.
+        differences: The counts of each range, to which the session adds.
     """
 
     tokens: TokenSet
@@ -181,16 +176,13 @@ class SessionStateMachine:
     version_at: Callable[[float], int] | None = None
     broken_links: Collection[tuple[str, str]] = ()
     send_only: Collection[str] = ()
-    differences: dict[TokenRange, DifferenceCount] = field(init=False)
-    """The number of differing rows in each of the ranges."""
+    differences: Sequence[RangeDifferences] = ()
 
     _states: dict[str, _PeerState] = field(init=False)
     _compared_at: float = math.inf
     _passes: int = 0
     _previous_complete_to: int = -1
     """The last token that the previous pass covered."""
-    _counted_tokens: NDArray[np.uint64] = field(default_factory=lambda: np.empty(0, np.uint64))
-    """The tokens that the previous pass counted, so that a row that is found again is not counted twice."""
     _needs_digests: bool = False
     """True if the cheap passes are over, so that every search compares digests."""
     _baseline_to: int = -1
@@ -211,7 +203,6 @@ class SessionStateMachine:
 
     def __post_init__(self) -> None:
         self._states = {endpoint: _PeerState() for endpoint in self.peers}
-        self.differences = dict.fromkeys(self.tokens.ranges, DifferenceCount())
         self._needs_digests = self.mode is RepairMode.PREVIEW
 
     @property
@@ -223,12 +214,6 @@ class SessionStateMachine:
     def failures(self) -> dict[str, str]:
         """The failure reason of each peer that has failed."""
         return {endpoint: peer.failure for endpoint, peer in self._states.items() if peer.failure}
-
-    @property
-    def pairs_equal(self) -> int:
-        """The number of pairs of an active peer and a range that had no differences other than in-flight writes."""
-        peers = [self._states[endpoint] for endpoint in self.active_peers]
-        return sum(len(self.tokens.ranges) - len(peer.differing_ranges) for peer in peers)
 
     @property
     def rows_skipped(self) -> int:
@@ -416,12 +401,12 @@ class SessionStateMachine:
         return Wait(limits.IN_FLIGHT_SECONDS)
 
     def _note_differing_peers(self, due_plan: RepairPlan) -> None:
-        for peer in self._states.values():
+        for endpoint, peer in self._states.items():
             if peer.diff is not None:
                 difference = peer.diff.difference
-                due_tokens = difference.tokens[np.isin(difference.tokens, due_plan.tokens)]
-                tokens = np.concatenate((due_tokens, difference.colliding))
-                peer.differing_ranges.update(part for part in self.tokens.ranges if part.contains_each(tokens).any())
+                tokens = np.union1d(np.intersect1d(difference.tokens, due_plan.tokens), difference.colliding)
+                for counts in self.differences:
+                    counts.add_peer(endpoint, tokens)
 
     def _make_plan(self, active_peers: list[str], diffs_by_peer: dict[str, DiffResult], complete_to: int) -> RepairPlan:
         replica_numbers = {endpoint: number for number, endpoint in enumerate([LOCAL, *active_peers])}
@@ -469,15 +454,9 @@ class SessionStateMachine:
         return self._last_stream
 
     def _count_rows(self, plan: RepairPlan) -> None:
-        tokens = plan.transfer_tokens
-        new_tokens = np.setdiff1d(tokens, self._counted_tokens, assume_unique=True)
-        conflicting_tokens = np.intersect1d(plan.tokens[plan.conflicting], new_tokens, assume_unique=True)
-        for part, count in self.differences.items():
-            self.differences[part] = DifferenceCount(
-                count.rows + int(part.contains_each(new_tokens).sum()),
-                count.conflicts + int(part.contains_each(conflicting_tokens).sum()),
-            )
-        self._counted_tokens = tokens
+        tokens, conflicting_tokens = plan.transfer_tokens, plan.tokens[plan.conflicting]
+        for counts in self.differences:
+            counts.add_rows(tokens, conflicting_tokens)
 
     def _find_contradictions(self, diffs_by_peer: dict[str, DiffResult]) -> dict[str, str]:
         """Return a description for each peer whose diff contradicts the hashes or the last pass."""

@@ -17,12 +17,13 @@ equal.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core.rows import RowDigests
+from antientropy.core.tokens import TokenRange, slice_tokens
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -67,7 +68,7 @@ class RowStates:
             keep, np.where(keep, self.versions, np.uint64(0)), np.where(keep[:, None], self.digests, np.uint64(0))
         )
 
-    def take(self, where: NDArray[np.bool_] | NDArray[np.int64]) -> RowStates:
+    def take(self, where: NDArray[np.bool_] | NDArray[np.int64] | slice) -> RowStates:
         """Return the entries selected by a mask or an index array."""
         return RowStates(self.present[where], self.versions[where], self.digests[where])
 
@@ -269,8 +270,13 @@ class RepairPlan:
             for states, older in zip(self.replica_rows, older_states, strict=True)
         )
 
-    def select(self, keep: NDArray[np.bool_]) -> RepairPlan:
-        """Return the plan for the tokens that the mask `keep` selects. Colliding tokens are always kept."""
+    def within(self, token_range: TokenRange) -> RepairPlan:
+        """Return the plan for the tokens in one range."""
+        colliding = tuple(tokens[token_range.contains_each(tokens)] for tokens in self.colliding)
+        return replace(self.select(slice_tokens(self.tokens, token_range)), colliding=colliding)
+
+    def select(self, keep: NDArray[np.bool_] | slice) -> RepairPlan:
+        """Return the plan for the tokens that `keep` selects. Colliding tokens are always kept."""
         return RepairPlan(
             self.tokens[keep],
             tuple(states.take(keep) for states in self.replica_rows),

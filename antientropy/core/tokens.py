@@ -246,6 +246,12 @@ def clip_ranges(ranges: Sequence[TokenRange], within: TokenRange) -> list[TokenR
     ]
 
 
+def slice_tokens(tokens: NDArray[np.uint64], token_range: TokenRange) -> slice:
+    """Return the positions of those of the ascending `tokens` that are in the range."""
+    first, last = np.uint64(token_range.first), np.uint64(token_range.last)
+    return slice(int(tokens.searchsorted(first)), int(tokens.searchsorted(last, "right")))
+
+
 def subtract(token_range: TokenRange, parts: Sequence[TokenRange]) -> list[TokenRange]:
     """Return what remains of a range after removing `parts`, which must be ascending and may overlap."""
     remainder, first = [], token_range.first

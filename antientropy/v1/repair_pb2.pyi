@@ -1239,7 +1239,7 @@ class SendRequest(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     target: _builtins.str
-    """The endpoint of another replica of the range, on which the same session must be open."""
+    """The endpoint of another replica of the session's tokens, on which the same session must be open."""
     tokens: _builtins.bytes
     """The tokens of the rows, 8 bytes each, in strictly ascending order."""
     def __init__(

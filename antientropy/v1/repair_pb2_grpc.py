@@ -147,8 +147,8 @@ class RepairPeerServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Compare(self, request, context):
-        """Checks whether two replicas of a range are equal. If they differ, it opens or renews a session with a snapshot of
-        the participant. If they are equal, it closes the session.
+        """Checks whether two replicas of a range, without its gaps, are equal. If they differ, it opens or renews a session
+        with a snapshot of the participant. If they are equal, it closes the session.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,8 +49,8 @@ class RepairPeerServiceStub:
     Confirm: _grpc.UnaryUnaryMultiCallable[_repair_pb2.ConfirmRequest, _repair_pb2.ConfirmResponse]
     """Records that ranges were repaired with all of their replicas, and permits purging their tombstones."""
     Compare: _grpc.UnaryUnaryMultiCallable[_repair_pb2.CompareRequest, _repair_pb2.CompareResponse]
-    """Checks whether two replicas of a range are equal. If they differ, it opens or renews a session with a snapshot of
-    the participant. If they are equal, it closes the session.
+    """Checks whether two replicas of a range, without its gaps, are equal. If they differ, it opens or renews a session
+    with a snapshot of the participant. If they are equal, it closes the session.
     """
     Locate: _grpc.UnaryStreamMultiCallable[_repair_pb2.LocateRequest, _repair_pb2.LocateResponse]
     """Runs one step of the search for differences, exchanging sketch symbols, tree hashes, or tokens and versions."""
@@ -91,8 +91,8 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     Confirm: _aio.UnaryUnaryMultiCallable[_repair_pb2.ConfirmRequest, _repair_pb2.ConfirmResponse]  # type: ignore[assignment]
     """Records that ranges were repaired with all of their replicas, and permits purging their tombstones."""
     Compare: _aio.UnaryUnaryMultiCallable[_repair_pb2.CompareRequest, _repair_pb2.CompareResponse]  # type: ignore[assignment]
-    """Checks whether two replicas of a range are equal. If they differ, it opens or renews a session with a snapshot of
-    the participant. If they are equal, it closes the session.
+    """Checks whether two replicas of a range, without its gaps, are equal. If they differ, it opens or renews a session
+    with a snapshot of the participant. If they are equal, it closes the session.
     """
     Locate: _aio.UnaryStreamMultiCallable[_repair_pb2.LocateRequest, _repair_pb2.LocateResponse]  # type: ignore[assignment]
     """Runs one step of the search for differences, exchanging sketch symbols, tree hashes, or tokens and versions."""
@@ -154,8 +154,8 @@ class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repair_pb2.CompareRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repair_pb2.CompareResponse, _abc.Awaitable[_repair_pb2.CompareResponse]]:
-        """Checks whether two replicas of a range are equal. If they differ, it opens or renews a session with a snapshot of
-        the participant. If they are equal, it closes the session.
+        """Checks whether two replicas of a range, without its gaps, are equal. If they differ, it opens or renews a session
+        with a snapshot of the participant. If they are equal, it closes the session.
         """
 
     @_abc_1.abstractmethod

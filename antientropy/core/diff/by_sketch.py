@@ -327,7 +327,7 @@ class FinishedNodes:
 
 
 class SketchSearch:
-    """A sketch-based search of a snapshot's range. Call :meth:`next_request` and :meth:`feed` alternately.
+    """A sketch-based search of a snapshot's tokens. Call :meth:`next_request` and :meth:`feed` alternately.
 
     Attributes:
         complete_to: The last token that the search covers. It is below ``TOKEN_MAX`` if too many rows differ.

@@ -1,1 +1,1 @@
-"""Coordinates a repair: opens a session for each range, validates the replicas and streams the rows that differ."""
+"""Coordinates a repair: validates the replicas, opens sessions and streams the rows that differ."""

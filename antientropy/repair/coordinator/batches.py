@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from antientropy.core import tombstones
+from antientropy.core.differences import RangeDifferences
 from antientropy.core.hashing import HASH_VERSION
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import ALL_TOKENS, Buckets, TokenRange, overlapping_buckets
@@ -48,6 +49,11 @@ class ValidatedRange:
     """The peers that participate."""
     objections: dict[str, str] = field(default_factory=dict)
     """The reason of each peer that does not participate in this range."""
+    differences: RangeDifferences = field(init=False)
+    """The differences that the sessions have found."""
+
+    def __post_init__(self) -> None:
+        self.differences = RangeDifferences(self.selection.token_range)
 
     @property
     def buckets(self) -> Buckets:

@@ -1,7 +1,8 @@
 """Coordinates one repair: validates all of its ranges at once, and runs sessions for those that differ.
 
 1. The differing ranges that have the same participants share one session, because a session costs about ten round trips
-   however small it is. Validation, confirmation, faults and the history remain per range.
+   however small it is. Only a range that cuts a bucket has its own. Validation, confirmation, faults and the history
+   remain per range.
 2. A fault concerns only its range. A shared session cannot tell which range that is, so it is discarded after a fault,
    and its ranges are repeated one by one. The same happens if another repair keeps it waiting.
 3. A replica that does not respond is skipped in all later sessions, so a dead node causes timeouts only once.
@@ -14,7 +15,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from antientropy import limits
@@ -44,6 +45,8 @@ from antientropy.replica.watermarks import compute_repair_version
 
 RepairedCallback = Callable[[Sequence[SelectedRange]], Awaitable[None]]
 """A coroutine function that receives ranges that are in sync on this node and on their ``peers``."""
+_Group = list[ValidatedRange]
+"""The ascending ranges of one session."""
 
 #: The interval at which a long repair confirms its finished ranges. Each confirmation costs every replica an fsync.
 _CONFIRM_INTERVAL_SECONDS: Final = 2.0
@@ -65,8 +68,14 @@ class _RingChanged(Exception):  # noqa: N818 - it becomes a fault in the report,
     """A range no longer has the replicas that were selected for it."""
 
 
-class _SharedSessionFault(Exception):  # noqa: N818 - the same
-    """A session for several ranges had a fault in at least one of them."""
+@dataclass(slots=True)
+class _LeaseWait:
+    """The conflicts with other repairs since a session last finished."""
+
+    started_at: float
+    conflict_count: int = 0
+    """The number of conflicts since the last backoff."""
+    backoff_seconds: float = _BACKOFF_BASE_SECONDS
 
 
 class RepairCoordinator:
@@ -241,91 +250,100 @@ class RepairCoordinator:
         return unequal_ranges
 
     async def _repair_unequal_ranges(self, results: Sequence[ValidatedRange]) -> None:
-        """Run a session for each group of ranges. A group that another repair holds is tried again after the others.
-
-        A peer that still reports a conflicting lease after ``LEASE_WAIT_SECONDS`` without any progress is skipped, so
-        that a faulty peer cannot block the repair of the other replicas.
-        """
-        context, clock = self.context, asyncio.get_running_loop().time
-        queue, conflict_count, backoff_seconds = deque(_group_ranges(results)), 0, _BACKOFF_BASE_SECONDS
-        confirmed_at = progressed_at = clock()
+        """Run a session for each group of ranges. A group that another repair holds is tried again after the others."""
+        clock = asyncio.get_running_loop().time
+        queue, confirmed_at = deque(_group_ranges(results)), clock()
+        wait: _LeaseWait | None = None
         while queue:
             group = queue.popleft()
             try:
-                await self._repair_group(group)
-            except _SharedSessionFault:
-                self.progress.report_detail(f"A session for {len(group)} ranges had a fault; repeating them one by one")
-                queue.extendleft([result] for result in reversed(group))
-                progressed_at = clock()
-                continue
+                is_finished = await self._repair_group(group)
             except RangeLeasedError as error:
-                waited_seconds = clock() - progressed_at
-                if len(group) > 1 and waited_seconds >= min(_SHARED_WAIT_SECONDS, limits.LEASE_WAIT_SECONDS):
-                    queue.extend([result] for result in group)
-                elif waited_seconds < limits.LEASE_WAIT_SECONDS:
-                    if not conflict_count:
-                        # Two repairs that took their ranges in the same order would conflict in every one of them.
-                        context.random.shuffle(queue)
-                    queue.append(group)
-                    conflict_count += 1
-                elif self._skip_lease_holder(group[0], error):
-                    queue.appendleft(group)
-                if queue and conflict_count >= len(queue):
-                    if backoff_seconds == _BACKOFF_BASE_SECONDS:
-                        self.progress.report(f"Waiting: {error}")
-                    await self._confirm()
+                # The wait starts now, because a session may have run for long before it met the lease.
+                wait = wait or _LeaseWait(clock())
+                self._requeue(queue, group, error, wait)
+                if queue and wait.conflict_count >= len(queue):
+                    await self._back_off(error, wait)
                     # The ranges that are left are probably all held by one session, and become free together.
                     queue = deque(_group_ranges([result for group in queue for result in group]))
-                    # Randomize the delay so that two conflicting repairs do not keep blocking each other.
-                    conflict_count, backoff_seconds = 0, min(2 * backoff_seconds, _BACKOFF_SECONDS_MAX)
-                    await asyncio.sleep(backoff_seconds * (0.1 + 0.9 * context.random.random()))
                 continue
+            wait = None
+            if not is_finished:
+                self.progress.report_detail(f"A session for {len(group)} ranges had a fault; repeating them one by one")
+                queue.extendleft([result] for result in reversed(group))
+                continue
+            for result in group:
+                result.differences.release_tokens()
             self._finished_count += len(group)
-            self.progress.set_fraction_done(self._finished_count / len(context.ranges))
-            conflict_count, backoff_seconds, progressed_at = 0, _BACKOFF_BASE_SECONDS, clock()
-            if progressed_at - confirmed_at >= _CONFIRM_INTERVAL_SECONDS:
+            self.progress.set_fraction_done(self._finished_count / len(self.context.ranges))
+            if clock() - confirmed_at >= _CONFIRM_INTERVAL_SECONDS:
                 await self._confirm()
                 confirmed_at = clock()
         await self._confirm()
 
-    def _skip_lease_holder(self, result: ValidatedRange, error: RangeLeasedError) -> bool:
-        """Give up on the node that holds a lease on a range, and return True if the others can still be repaired."""
+    def _requeue(self, queue: deque[_Group], group: _Group, error: RangeLeasedError, wait: _LeaseWait) -> None:
+        """Decide how to continue with a group of which another repair holds at least one range."""
+        waited_seconds = asyncio.get_running_loop().time() - wait.started_at
         reason = f"{error}; wait for that repair to finish, or cancel it"
-        if not error.endpoint:
-            self._record_fault(result.selection, reason)
-            return False
-        self._record_peer_fault(result.selection, error.endpoint, f"was skipped: {reason}")
-        result.peers.remove(error.endpoint)
-        return True
+        if waited_seconds < (_SHARED_WAIT_SECONDS if len(group) > 1 else limits.LEASE_WAIT_SECONDS):
+            if not wait.conflict_count:
+                # Two repairs that took their ranges in the same order would conflict in every one of them.
+                self.context.random.shuffle(queue)
+            queue.append(group)
+            wait.conflict_count += 1
+        elif len(group) > 1:
+            # One leased range must not keep the others waiting.
+            queue.extend([result] for result in group)
+        elif error.endpoint:
+            # A faulty peer must not block the repair of the other replicas.
+            self._record_peer_fault(group[0].selection, error.endpoint, f"was skipped: {reason}")
+            group[0].peers.remove(error.endpoint)
+            queue.appendleft(group)
+        else:
+            self._record_fault(group[0].selection, reason)
 
-    async def _repair_group(self, group: Sequence[ValidatedRange]) -> None:
-        """Run the sessions of ranges with the same participants, usually a single one, and record the outcome.
+    async def _back_off(self, error: RangeLeasedError, wait: _LeaseWait) -> None:
+        if wait.backoff_seconds == _BACKOFF_BASE_SECONDS:
+            self.progress.report(f"Waiting: {error}")
+        await self._confirm()
+        wait.conflict_count, wait.backoff_seconds = 0, min(2 * wait.backoff_seconds, _BACKOFF_SECONDS_MAX)
+        # Randomize the delay so that two conflicting repairs do not keep blocking each other.
+        await asyncio.sleep(wait.backoff_seconds * (0.1 + 0.9 * self.context.random.random()))
+
+    async def _repair_group(self, group: _Group) -> bool:
+        """Run the sessions of a group, usually a single one, and record the outcome of each range.
+
+        Returns:
+            False if the group has several ranges and there was a fault. They then have no outcome yet.
 
         Raises:
             RangeLeasedError: Another repair holds one of the ranges.
-            _SharedSessionFault: One of several ranges has a fault. Nothing was recorded for any of them.
         """
         try:
             outcome = await self._run_sessions(group)
         except (_RingChanged, StaleReplicaError, StoreCorruptError) as error:
             if len(group) > 1:
-                raise _SharedSessionFault from error
+                return False
             if isinstance(error, StaleReplicaError):
                 self._stale_errors[str(error)] = error
             self._record_fault(group[0].selection, str(error))
-            return
+            return True
         if outcome is None:
-            return
+            return True
         for endpoint in sorted(outcome.unresponsive_peers):
             self._exclude_peer(endpoint, outcome.failures[endpoint])
-        has_fault = not outcome.final_step.complete or outcome.failures.keys() != outcome.unresponsive_peers
-        if has_fault and len(group) > 1:
-            raise _SharedSessionFault
-        if has_fault:
+        if not outcome.final_step.complete or outcome.failures.keys() != outcome.unresponsive_peers:
+            if len(group) > 1:
+                return False
             self._record_session_faults(group[0].selection, outcome)
-        self._record_outcome(group, outcome)
+        self._participating_peers.update(outcome.peers)
+        for (source, target), sums in outcome.previews.items():
+            self.progress.add_preview(source, target, sums)
+        for result in group:
+            self._record_outcome(result, outcome)
+        return True
 
-    async def _run_sessions(self, group: Sequence[ValidatedRange]) -> SessionResult | None:
+    async def _run_sessions(self, group: _Group) -> SessionResult | None:
         """Return the outcome of the last session that ``group`` needs, or None if none of its peers is left.
 
         Raises:
@@ -348,6 +366,7 @@ class RepairCoordinator:
                 self.progress,
                 tokens,
                 watermarks,
+                differences=[result.differences for result in group],
                 fraction_span=(start / len(context.ranges), end / len(context.ranges)),
                 send_only=group[0].selection.send_only,
             ).run()
@@ -366,32 +385,26 @@ class RepairCoordinator:
         if not outcome.final_step.complete and not outcome.skipped_rows:
             self._record_fault(selection, "too many rows differ to fix in one repair; run the repair again")
 
-    def _record_outcome(self, group: Sequence[ValidatedRange], outcome: SessionResult) -> None:
-        final_step, mode = outcome.final_step, self.context.options.mode
-        self._participating_peers.update(outcome.peers)
-        self.progress.add_pairs(compared=len(outcome.peers) * len(group), equal=outcome.pairs_equal)
-        for (source, target), sums in outcome.previews.items():
-            self.progress.add_preview(source, target, sums)
-        for result in group:
-            selection, remaining = result.selection, final_step.remaining
-            if remaining is not None and selection.token_range.contains_each(remaining.tokens).any():
-                if final_step.complete and not selection.send_only and mode is RepairMode.REPAIR:
-                    self.progress.report_detail(
-                        f"Tokens {selection.token_range} were written to during this repair; "
-                        "normal replication will sync them"
-                    )
-                # The replica that receives a conflicting row reports it, but a pull sends nothing to the peers.
-                if remaining.conflicting.any() and self.context.replica.is_scanned and mode is RepairMode.PULL:
-                    self._record_fault(
-                        selection, "rows with the same version conflict; repair without --pull to name all"
-                    )
-            result.peers = list(outcome.peers)
-            result.purge_watermarks = versions_in_buckets(outcome.purge_watermarks, result.buckets)
-            if final_step.complete and selection.send_only:
-                # A confirmation would permit purging tombstones that a send-only replica lacks, and it may yet stay.
-                self._synced.append(replace(selection, peers=tuple(sorted(result.peers))))
-            elif final_step.complete and (not self._repaired_version or final_step.is_settled(self._repaired_version)):
-                self._mark_repaired(result)
+    def _record_outcome(self, result: ValidatedRange, outcome: SessionResult) -> None:
+        selection, mode = result.selection, self.context.options.mode
+        final_step = outcome.final_step.within(selection.token_range)
+        self.progress.add_pairs(compared=len(outcome.peers), equal=len(set(outcome.peers) - result.differences.peers))
+        if final_step.remaining is not None and len(final_step.remaining.tokens):
+            if final_step.complete and not selection.send_only and mode is RepairMode.REPAIR:
+                self.progress.report_detail(
+                    f"Tokens {selection.token_range} were written to during this repair; "
+                    "normal replication will sync them"
+                )
+            # The replica that receives a conflicting row reports it, but a pull sends nothing to the peers.
+            if final_step.remaining.conflicting.any() and self.context.replica.is_scanned and mode is RepairMode.PULL:
+                self._record_fault(selection, "rows with the same version conflict; repair without --pull to name all")
+        result.peers = list(outcome.peers)
+        result.purge_watermarks = versions_in_buckets(outcome.purge_watermarks, result.buckets)
+        if final_step.complete and selection.send_only:
+            # A confirmation would permit purging tombstones that a send-only replica lacks, and it may yet stay.
+            self._synced.append(replace(selection, peers=tuple(sorted(result.peers))))
+        elif final_step.complete and (not self._repaired_version or final_step.is_settled(self._repaired_version)):
+            self._mark_repaired(result)
 
     # --- confirmation ---
 
@@ -418,7 +431,7 @@ class RepairCoordinator:
                 token_range=result.selection.token_range,
                 replicas=tuple(sorted(result.selection.replicas)),
                 repaired_at=self.progress.started_at,
-                differences=self.progress.get_differences(result.selection.token_range).rows,
+                differences=result.differences.rows,
             )
             self._history.add_range(context.keyspace, entry)
         synced = [part for part in self._synced if not self._describe_ring_change(part)]
@@ -522,14 +535,16 @@ class RepairCoordinator:
         return f"{differences_text}, {qualifier}{statistics.rows_moved:,} {unit} moved"
 
 
-def _group_ranges(results: Sequence[ValidatedRange]) -> list[list[ValidatedRange]]:
-    """Group ranges by their participants, in ascending order. A range that cuts a bucket cannot share a token set."""
-    groups: dict[object, list[ValidatedRange]] = {}
+def _group_ranges(results: Sequence[ValidatedRange]) -> list[_Group]:
+    """Group the ranges that have the same peers, of which the same ones only send."""
+    alone: list[_Group] = []
+    shared: dict[tuple[frozenset[str], tuple[str, ...]], _Group] = {}
     for result in sorted(results, key=lambda result: result.selection.token_range):
-        cuts_bucket = find_edges(result.selection.token_range, BUCKET_LEVEL)
-        key = result if cuts_bucket else (frozenset(result.peers), result.selection.send_only)
-        groups.setdefault(key, []).append(result)
-    return list(groups.values())
+        if find_edges(result.selection.token_range, BUCKET_LEVEL):
+            alone.append([result])  # The gaps of a token set are whole buckets.
+        else:
+            shared.setdefault((frozenset(result.peers), result.selection.send_only), []).append(result)
+    return [*shared.values(), *alone]
 
 
 def _abbreviate(names: list[str]) -> list[str]:

@@ -11,9 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from antientropy.core.modes import Strategy
-from antientropy.core.repair import DifferenceCount
 from antientropy.core.rows import RowSums
-from antientropy.core.tokens import TokenRange
 from antientropy.limits import DETAIL_LINES_MAX, UPDATES_QUEUED_MAX
 from antientropy.repair.models import FlowPreview, RepairState, RepairStatistics, RepairUpdate
 from antientropy.repair.rpc.codec import CallTrace
@@ -47,7 +45,6 @@ class RepairProgress:
         self._state = RepairState.PREPARING
         self._detail = ""
         self._statistics = RepairStatistics()
-        self._differences: dict[TokenRange, DifferenceCount] = {}
         self._previews: dict[tuple[str, str], RowSums] = {}
         """The rows that would be streamed, by source and target."""
         self._skipped_replicas: dict[str, str] = {}
@@ -113,13 +110,14 @@ class RepairProgress:
         self._state = state
 
     def set_fraction_done(self, fraction: float) -> None:
-        """Set the fraction of the work that is done, from 0 to 1."""
+        """Set the fraction of the work that is done, from 0 to 1. It does not fall when ranges are repeated."""
+        fraction = max(fraction, self.fraction_done)
         self._fraction_span = fraction, fraction
         self._publish("")
 
     def start_streaming_pass(self, row_count: int, end_fraction: float) -> None:
         """Start a streaming pass of ``row_count`` rows, during which the progress advances to ``end_fraction``."""
-        self._fraction_span = self.fraction_done, end_fraction
+        self._fraction_span = self.fraction_done, max(end_fraction, self.fraction_done)
         self._rows_streamed_before_pass = self._rows_streamed_peak = self._statistics.rows_moved
         self._rows_to_stream = self._rows_streamed_before_pass + row_count
         self._publish("")
@@ -151,20 +149,10 @@ class RepairProgress:
 
     # --- statistics ---
 
-    def record_differences(self, counts: Mapping[TokenRange, DifferenceCount]) -> None:
-        """Record the number of differing rows that a session has found so far in each of its ranges.
-
-        A range that is repeated after a fault finds its unrepaired rows again, so only the highest count is kept.
-        """
-        for token_range, count in counts.items():
-            previous = self.get_differences(token_range)
-            self._differences[token_range] = highest = max(previous, count)
-            self._statistics.rows_differing += highest.rows - previous.rows
-            self._statistics.rows_conflicting += highest.conflicts - previous.conflicts
-
-    def get_differences(self, token_range: TokenRange) -> DifferenceCount:
-        """Return the number of differing rows that were found in one of the repair's ranges."""
-        return self._differences.get(token_range, DifferenceCount())
+    def add_differences(self, *, rows_differing: int, rows_conflicting: int) -> None:
+        """Add to the counts of differing rows and of rows with the same version but different content."""
+        self._statistics.rows_differing += rows_differing
+        self._statistics.rows_conflicting += rows_conflicting
 
     def add_strategies(self, strategies: Iterable[Strategy]) -> None:
         """Increment the usage count of each of ``strategies``."""

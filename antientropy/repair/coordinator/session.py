@@ -8,7 +8,7 @@ differ. Heartbeats keep the session alive during long steps. All leases and snap
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from antientropy import limits
 from antientropy.core import tombstones
 from antientropy.core.diff.locator import Locator
+from antientropy.core.differences import RangeDifferences
 from antientropy.core.hashing import EPOCH_MAX, is_newer_epoch, next_epoch
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.modes import RepairMode
@@ -76,8 +77,6 @@ class SessionResult:
     """The failed peers that could not be reached or stalled. Any other failure may concern only some tokens."""
     stale_peers: Mapping[str, StaleReplicaError]
     """The failed peers that are stale."""
-    pairs_equal: int
-    """The number of pairs of a peer and a range that were already in sync."""
     previews: Mapping[tuple[str, str], RowSums]
     """The rows that a preview would stream, by source and target."""
     purge_watermarks: NDArray[np.uint64]
@@ -103,6 +102,7 @@ class RepairSession:
         progress: The progress of the repair, which this session updates.
         tokens: The tokens to repair.
         peers: The watermarks that each participating peer has reported, by endpoint.
+        differences: The counts of each range, to which the session adds.
         fraction_span: The overall progress of the repair at the start and at the end of this session.
         send_only: The endpoints of the participants that receive no rows.
     """
@@ -114,6 +114,7 @@ class RepairSession:
         tokens: TokenSet,
         peers: Mapping[str, tombstones.Watermarks],
         *,
+        differences: Sequence[RangeDifferences],
         fraction_span: tuple[float, float],
         send_only: Collection[str] = (),
     ) -> None:
@@ -133,6 +134,7 @@ class RepairSession:
             config.version_at,
             progress.broken_links,
             send_only=[LOCAL if endpoint == context.local_endpoint else endpoint for endpoint in send_only],
+            differences=differences,
         )
         self._peer_watermarks = dict(peers)
         self._shared_watermarks = tombstones.Watermarks()
@@ -181,13 +183,21 @@ class RepairSession:
 
     async def _run_steps(self) -> SessionResult:
         while True:
+            rows_before, conflicts_before = self._count_differences()
             step = self._state_machine.next_step(self._context.clock())
-            self._progress.record_differences(self._state_machine.differences)
+            rows, conflicts = self._count_differences()
+            self._progress.add_differences(
+                rows_differing=rows - rows_before, rows_conflicting=conflicts - conflicts_before
+            )
             if not isinstance(step, Finish):
                 await self._execute_step(step)
             elif self._context.options.mode is not RepairMode.PREVIEW or await self._measure_transfers(step.remaining):
                 # A preview finds the rows that would be skipped only while it measures them.
                 return self._build_result(replace(step, complete=False) if self._state_machine.rows_skipped else step)
+
+    def _count_differences(self) -> tuple[int, int]:
+        differences = self._state_machine.differences
+        return sum(counts.rows for counts in differences), sum(counts.conflicts for counts in differences)
 
     async def _execute_step(self, step: Step) -> None:
         if not isinstance(step, Locate):
@@ -218,7 +228,6 @@ class RepairSession:
                 if self._clients[endpoint].is_unresponsive or endpoint in self._stalled_peers
             ),
             stale_peers=self._stale_peers,
-            pairs_equal=state_machine.pairs_equal,
             previews=self._previews,
             skipped_rows=self._skip_report.describe(),
             purge_watermarks=self._purge_watermarks,

@@ -136,7 +136,7 @@ class Validator:
                     await self._registry.close(session)
 
     async def _open_session(self, request: pb.CompareRequest) -> ParticipantSession:
-        """Open a session for a request, which must include the keyspace, the range and the owner."""
+        """Open a session for a request, which must include the keyspace, the tokens and the owner."""
         if not request.keyspace:
             raise make_session_lost_error()
         keyspace, tokens = self._registry.resolve_keyspace(request.keyspace), codec.read_token_set(request)

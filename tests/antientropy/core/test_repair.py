@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from antientropy import RepairMode, TokenRange, limits
+from antientropy.core.differences import RangeDifferences
 from antientropy.core.repair import (
     PEER_RETRIES_MAX,
     Compare,
@@ -66,16 +67,18 @@ def run_searches(session: SessionStateMachine, diff_result: DiffResult, now: flo
 
 
 def test_equal_replicas_finish_after_one_comparison() -> None:
-    session = SessionStateMachine(ALL_TOKENS, ["b", "c"])
+    counts = RangeDifferences(FULL)
+    session = SessionStateMachine(ALL_TOKENS, ["b", "c"], differences=[counts])
     assert session.next_step(0.0) == Compare(("b", "c"))
     for peer in ("b", "c"):
         session.record_comparison(peer, equal=True)
     assert session.next_step(0.0) == Finish()
-    assert (session.pairs_equal, session.differences[FULL].rows) == (2, 0)
+    assert (counts.peers, counts.rows) == (set(), 0)
 
 
 def test_rows_are_streamed_once_and_all_peers_are_compared_again() -> None:
-    session = SessionStateMachine(ALL_TOKENS, ["b", "c"])
+    counts = RangeDifferences(FULL)
+    session = SessionStateMachine(ALL_TOKENS, ["b", "c"], differences=[counts])
     session.next_step(0.0)
     session.record_comparison("b", equal=True)
     session.record_comparison("c", equal=False)
@@ -91,7 +94,7 @@ def test_rows_are_streamed_once_and_all_peers_are_compared_again() -> None:
     for peer in ("b", "c"):
         session.record_comparison(peer, equal=True)
     assert session.next_step(0.0) == Finish()
-    assert (session.pairs_equal, session.differences[FULL].rows) == (1, 2)
+    assert (len(counts.peers), counts.rows) == (1, 2)
 
 
 def test_failed_peer_is_skipped() -> None:
@@ -149,7 +152,8 @@ def test_undelivered_rows_do_not_trigger_a_rebuild() -> None:
 def test_later_passes_cover_the_rest_of_a_large_difference(monkeypatch: pytest.MonkeyPatch) -> None:
     """Passes that make progress do not count toward the limit, so a range of any size can be repaired."""
     monkeypatch.setattr(limits, "PASSES_MAX", 2)
-    session = SessionStateMachine(ALL_TOKENS, ["b"])
+    counts = RangeDifferences(FULL)
+    session = SessionStateMachine(ALL_TOKENS, ["b"], differences=[counts])
     rows = dict.fromkeys(range(100), 1)
     local_rows: dict[int, int] = {}
     for last in range(9, 100, 10):
@@ -161,15 +165,16 @@ def test_later_passes_cover_the_rest_of_a_large_difference(monkeypatch: pytest.M
     session.next_step(0.0)
     session.record_comparison("b", equal=True)
     assert session.next_step(0.0) == Finish()
-    assert session.differences[FULL].rows == 100
+    assert counts.rows == 100
 
 
 def test_session_is_incomplete_if_part_of_the_range_was_not_searched() -> None:
-    session = SessionStateMachine(ALL_TOKENS, ["b"], RepairMode.PREVIEW)
+    counts = RangeDifferences(FULL)
+    session = SessionStateMachine(ALL_TOKENS, ["b"], RepairMode.PREVIEW, differences=[counts])
     step = run_unequal_pass(session, make_diff_result({}, {1: 1, 50: 1}, complete_to=9))
     assert isinstance(step, Finish)
     assert not step.complete
-    assert session.differences[FULL].rows == 1
+    assert counts.rows == 1
 
 
 def test_recent_rows_are_streamed_after_a_wait(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -189,12 +194,13 @@ def test_recent_rows_are_streamed_after_a_wait(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_writes_after_the_baseline_are_neither_streamed_nor_counted() -> None:
-    session = SessionStateMachine(ALL_TOKENS, ["b"], version_at=int)
+    counts = RangeDifferences(FULL)
+    session = SessionStateMachine(ALL_TOKENS, ["b"], version_at=int, differences=[counts])
     assert run_unequal_pass(session, make_diff_result({}, {1: 101}), now=100.0) == Wait(0.5)
     step = run_unequal_pass(session, make_diff_result({1: 101}, {1: 101, 2: 101}), now=100.5)
     assert isinstance(step, Finish)
     assert step.complete
-    assert session.pairs_equal == 1, "an in-flight write must not count as a difference"
+    assert not counts.peers, "an in-flight write must not count as a difference"
     assert step.is_settled(100)
     assert not step.is_settled(102)
 

@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
+from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import numpy as np
 import pytest
@@ -32,18 +34,19 @@ from antientropy import (
     RepairUpdate,
     ReplicatedRange,
     Row,
+    SelectedRange,
     TokenRange,
     limits,
 )
 from antientropy.core.index import Index
 from antientropy.core.tokens import BUCKET_RANGES, TOKEN_MAX, TokenSet, clip_ranges, overlapping_buckets
 from antientropy.core.tombstones import Watermarks, uniform_versions
-from antientropy.errors import PeerMessageError
+from antientropy.errors import PeerMessageError, StoreCorruptError
 from antientropy.repair.participant.sessions import LeaseTable
 from antientropy.repair.rpc import codec
 from antientropy.replica.indexed import Replica
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.rpc.fake_network import Crossing
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
 EVEN, ODD = TokenSet(BUCKET_RANGES[::2]), TokenSet(BUCKET_RANGES[1::2])
 #: The ranges of the first twelve buckets, for tests that also repair them one by one.
@@ -134,35 +137,122 @@ def make_coordinator_stale(cluster: Cluster) -> None:
     purge_one_range(cluster, 1)
 
 
+def damage_one_range(cluster: Cluster) -> None:
+    replica = cluster[0].service.peer_service._registry.replicas["kv"]
+    snapshot = replica.snapshot
+
+    def snapshot_if_intact(tokens: TokenSet, *arguments: Any) -> object:
+        if tokens.clip([FEW[4]]):
+            raise StoreCorruptError("a page is damaged")
+        return snapshot(tokens, *arguments)
+
+    replica.snapshot = snapshot_if_intact  # type: ignore[method-assign, assignment] # a damaged store
+
+
 @pytest.mark.parametrize("mode", [RepairMode.REPAIR, RepairMode.PREVIEW])
-@pytest.mark.parametrize("add_fault", [add_unstorable_row, make_peer_stale, make_coordinator_stale])
+@pytest.mark.parametrize("add_fault", [add_unstorable_row, make_peer_stale, make_coordinator_stale, damage_one_range])
 async def test_fault_in_one_range_has_the_same_outcome_as_in_separate_repairs(
     add_fault: Callable[[Cluster], None], mode: RepairMode
 ) -> None:
     async def repair(requests: list[tuple[TokenRange, ...]]) -> tuple[object, ...]:
         stores = [MemoryRowStore(), MemoryRowStore(value_bytes_max=10), MemoryRowStore()]
-        stores[0].apply(make_rows_in(FEW))
-        for store in stores[1:]:
-            store.apply(make_rows_in(FEW)[::3])
+        for store, step in zip(stores, (1, 2, 3), strict=True):
+            store.apply(make_rows_in(FEW)[::step])
         async with memory_cluster(*stores, config=CONFIG) as cluster:
-            interleave(cluster, FEW)
+            cluster.ring.parts = [ReplicatedRange(part, ("n0:1", "n1:1", "n2:1"), "n0:1") for part in FEW[::2]]
             add_fault(cluster)
-            options = [RepairOptions(token_ranges=ranges, mode=mode) for ranges in requests]
-            updates = [(await run_repair(cluster[0], option))[-1] for option in options]
-            faults = [fault for update in updates for fault in update.faults]
+            last_updates = []
+            for ranges in requests:
+                updates = await run_repair(cluster[0], RepairOptions(token_ranges=ranges, mode=mode))
+                assert sorted(fractions := [update.progress for update in updates[:-1]]) == fractions
+                last_updates.append(updates[-1])
+            faults = [fault for update in last_updates for fault in update.faults]
             if mode is RepairMode.REPAIR or add_fault is not add_unstorable_row:
                 assert {part for fault in faults for part in fault.token_ranges} == {FEW[4]}
             summaries = await cluster[0].service.summarize("kv")
+            counters = "rows_differing", "rows_moved", "pairs_compared", "pairs_equal"
             return (
                 faults,
                 [node.rows() for node in cluster.nodes],
                 [(summary.repaired_at is not None, summary.differences_last) for summary in summaries],
-                sum(update.statistics.rows_differing for update in updates),
-                sum(update.statistics.pairs_compared for update in updates),
-                sum(flow.rows for update in updates for flow in update.previews),
+                {name: sum(getattr(update.statistics, name) for update in last_updates) for name in counters},
+                sum(flow.rows for update in last_updates for flow in update.previews),
             )
 
-    assert await repair([FEW]) == await repair([(part,) for part in FEW])
+    assert await repair([FEW[::2]]) == await repair([(part,) for part in FEW[::2]])
+
+
+async def test_only_the_ranges_without_a_fault_are_reported_as_synchronized() -> None:
+    stores = [MemoryRowStore(), MemoryRowStore(value_bytes_max=10)]
+    stores[0].apply(make_rows_in(FEW))
+    async with memory_cluster(*stores) as cluster:
+        add_unstorable_row(cluster)
+        ranges = [SelectedRange(part, ("n0:1", "n1:1"), is_complete=True, peers=("n1:1",)) for part in FEW[::2]]
+        await collect_updates(cluster[0].service.synchronize("kv", ranges, on_synced := AsyncMock()), [])
+    assert [part for call in on_synced.await_args_list for part in call.args[0]] == [*ranges[:2], *ranges[3:]]
+
+
+@patch("antientropy.core.index.ROWS_LISTED_PER_REPLY_MAX", 50)
+@patch.object(limits, "PASS_ROWS_MAX", 20)
+async def test_each_range_keeps_its_senders_and_its_gaps_when_a_session_is_resumed() -> None:
+    """The rows that a sender lacks fill several passes, so each session is continued by further ones."""
+    stores, rows = [MemoryRowStore() for _ in range(2)], make_rows(10_000)
+    for number, store in enumerate(stores):
+        store.apply(rows[number::2])
+    before = [[select_rows(store, part) for store in stores] for part in FEW]
+    async with memory_cluster(*stores) as cluster:
+        replicas = tuple(cluster.ring.endpoints)
+        ranges = [
+            SelectedRange(part, replicas, is_complete=True, peers=replicas[1:], send_only=(replicas[number % 3],))
+            for number, part in enumerate(FEW)
+            if number % 3 < 2
+        ]
+        updates = [update async for update in cluster[0].service.synchronize("kv", ranges, AsyncMock())]
+    assert updates[-1].state is RepairState.COMPLETED
+    for number, (part, expected) in enumerate(zip(FEW, before, strict=True)):
+        if number % 3 < 2:
+            expected[1 - number % 3] = sort_by_token(expected[0] + expected[1])
+        assert [select_rows(store, part) for store in stores] == expected
+
+
+async def test_range_that_cuts_a_bucket_is_repaired_beside_whole_ones() -> None:
+    stores = [MemoryRowStore() for _ in range(2)]
+    stores[0].apply(make_rows(5_000))
+    ranges = (FEW[0], TokenRange(FEW[2].first + 2**54, FEW[2].last - 2**54), FEW[4])
+    async with memory_cluster(*stores) as cluster:
+        assert (await run_repair(cluster[0], RepairOptions(token_ranges=ranges)))[-1].state is RepairState.COMPLETED
+    assert list(stores[1].scan()) == [row for part in ranges for row in select_rows(stores[0], part)]
+
+
+@in_virtual_time
+async def test_two_coordinators_repair_the_same_ranges_at_the_same_time() -> None:
+    stores = [MemoryRowStore() for _ in range(2)]
+    diverge(stores, seed=1, changes=1_000)
+    async with memory_cluster(*stores) as cluster:
+        cluster.network.delay("n0:1", "n1:1", 0.01)
+        for updates in await asyncio.gather(
+            *(run_repair(node, RepairOptions(token_ranges=EVEN.ranges)) for node in cluster.nodes)
+        ):
+            assert updates[-1].state is RepairState.COMPLETED
+            assert updates[-1].statistics.round_trips < 30
+
+
+@in_virtual_time
+async def test_long_session_still_waits_for_a_lease_that_it_meets_at_its_end() -> None:
+    stores = [MemoryRowStore() for _ in range(3)]
+    for store in stores[::2]:
+        store.apply(make_rows_in(FEW))
+    async with memory_cluster(*stores, config=RepairConfig(rpc_timeout_seconds=100)) as cluster:
+        cluster.ring.parts = [ReplicatedRange(part, ("n0:1", "n1:1", "n2:1"), "n0:1") for part in FEW[::2]]
+        slow_reply = Fault(FaultKind.DELAY, seconds=limits.LEASE_WAIT_SECONDS + 10)
+        cluster.network.faults = lambda one: slow_reply if one.method == "Push" and not one.is_request else None
+        # The peer that is in sync has no session, so its partitions are free until the final comparison.
+        leases, loop = cluster[2].service.peer_service._registry.leases, asyncio.get_running_loop()
+        loop.call_later(10, leases.acquire_partitions, "kv", [4], "n2:1")
+        loop.call_later(slow_reply.seconds + 3, leases.release_partitions, "kv", [4])
+        updates = await run_repair(cluster[0])
+        assert any(update.message.startswith("Waiting") for update in updates)
+        assert updates[-1].state is RepairState.COMPLETED
 
 
 async def test_range_that_changes_hands_does_not_fail_the_others_of_its_session() -> None:
