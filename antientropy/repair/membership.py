@@ -311,6 +311,11 @@ def _select_peers(
     }
     if options.peers and not peers:
         raise RepairRequestError("the selected hosts include no replica other than this node; add another replica")
+    # Such a repair would compare nothing, and a script would take its success for replicas that are in sync.
+    if options.datacenters and other_replicas and not peers:
+        raise RepairRequestError(
+            "the selected data centers have no replica other than this node; repair across data centers"
+        )
     return peers
 
 

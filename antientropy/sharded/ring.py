@@ -156,6 +156,12 @@ class Ring:
             logger.warning("the store may be a backup, so it serves no reads until it has been repaired with its peers")
             # Its roster is as old as its rows, so even a repair with all holders that it lists would prove nothing.
             member = member.without_sources(range(PARTITIONS))
+        if any(member.partitions) and (member.datacenter, member.rack) != (info.datacenter, info.rack):
+            logger.warning(
+                "this node's location has changed from %s/%s to %s/%s, so rows will move; "
+                "if that is not intended, restore its datacenter and rack settings",
+                *(member.datacenter, member.rack, info.datacenter, info.rack),
+            )
         member = replace(
             member,
             endpoint=info.endpoint,

@@ -175,7 +175,7 @@ def _read_updates(node: NodeClient, stream: UpdateStream[RepairUpdate]) -> Itera
 
 def _describe_unknown_outcome(repair_id: str) -> str:
     short_id = to_single_line(repair_id)[:SHORT_ID_LENGTH]
-    return f"the outcome of repair {short_id} is unknown; check 'nodetool repair_admin history' once the node is back"
+    return f"the outcome of repair {short_id} is unknown; run the repair again once the node is back"
 
 
 def _describe_outcome(last_update: RepairUpdate | None) -> str:
@@ -253,7 +253,7 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     multiple=True,
     callback=split_commas,
     metavar="NAME,...",
-    help="Repair only with the replicas in these data centers.",
+    help="Repair only between the queried node and the replicas in these data centers.",
 )
 @click.option("-local", "--in-local-dc", "local", is_flag=True, help="Repair only within the node's data center.")
 @click.option("-full", "--full", is_flag=True, help="Rebuild the hashes and verify the rows of every replica.")

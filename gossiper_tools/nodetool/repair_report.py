@@ -51,7 +51,7 @@ def get_state_name(update: RepairUpdate | RepairInfo) -> str:
 
 
 def _is_incomplete(repair: RepairUpdate | RepairInfo) -> bool:
-    """Return True if a repair ended early, in which case replicas may have applied rows that were never counted."""
+    """Return True if a repair ended early, in which case rows may have differed or been applied uncounted."""
     return get_state_name(repair) in {"partial", "failed", "cancelled"}
 
 
@@ -322,7 +322,7 @@ def format_statistics(statistics: RepairStatistics, mode: str, *, is_incomplete:
     """Format the statistics of a repair as labeled lines. Rare conditions are only listed if they occurred."""
     qualifier = "at least " if is_incomplete else ""
     streams_rows = mode in {"repair", "pull"}
-    rows = [("Rows that differed", f"{statistics.rows_differing:,}")]
+    rows = [("Rows that differed", f"{qualifier}{statistics.rows_differing:,}")]
     if streams_rows:
         rows += [
             ("Rows streamed", f"{qualifier}{statistics.rows_moved:,}"),

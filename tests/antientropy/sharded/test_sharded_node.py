@@ -551,6 +551,18 @@ async def test_rows_placed_without_regard_to_data_centers_move_and_survive_the_l
     await cluster.write(KEYS)
 
 
+@in_cluster
+async def test_node_warns_if_it_restarts_in_another_location(
+    cluster: ShardedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.replication_factor = 1
+    for location, count in ({"datacenter": "east"}, 0), ({"datacenter": "east"}, 0), ({}, 1), ({"rack": "r2"}, 2):
+        await cluster.start(1, **location)
+        await cluster.settle()
+        assert caplog.text.count("location") == count
+        await cluster.kill(1)
+
+
 @pytest.mark.parametrize("count", [1, 3])
 @in_cluster
 async def test_first_node_back_announces_no_new_cluster(

@@ -350,7 +350,7 @@ async def test_partial_failed_and_cancelled_outcomes(
         result = await repair(port)
         json_result = await repair(port, "--output", "json")
     assert (result.status, result.err) == (status, f"nodetool: {line}\n")
-    assert f"\n{head} in 1.2 s\n  Rows that differed   : 600\n" in result.out
+    assert f"\n{head} in 1.2 s\n  Rows that differed   : at least 600\n" in result.out
     assert json_result.status == status
     assert json_result.json["outcome"] == state.value
     assert re.search(r"Rows streamed +: at least \d", result.out)
@@ -371,13 +371,13 @@ async def test_rejected_repair_prints_one_line(repair: Run, error: Exception, st
     result.assert_error(status, "rejected", line.format(node=f"127.0.0.1:{port}"))
 
 
-async def test_node_failure_during_a_repair_points_to_the_history(repair: Run) -> None:
+async def test_node_failure_during_a_repair_asks_for_another(repair: Run) -> None:
     error = ServiceStoppedError("the node is shutting down")
     async with serve_node(FakeRepairService(updates=[STARTING], error=error)) as port:
         after_start = await repair(port)
     async with serve_node(FakeRepairService(updates=[], error=error)) as other_port:
         before_start = await repair(other_port)
-    after_start.assert_error(5, f"127.0.0.1:{port}", str(error), "47249135", "repair_admin history")
+    after_start.assert_error(5, f"127.0.0.1:{port}", str(error), "47249135", "again")
     before_start.assert_error(5, f"127.0.0.1:{other_port}", str(error))
     assert "outcome" not in before_start.err
 
@@ -404,7 +404,7 @@ async def test_repair_is_cancelled_when_the_node_stops_responding(repair: Run) -
     async with serve_node(service, FakeGossip(is_unresponsive=True)) as port:
         result = await repair(port, "--timeout", "2")
         await asyncio.wait_for(service.closed.wait(), 10)
-    result.assert_error(5, f"127.0.0.1:{port}", "responding", "47249135", "repair_admin history")
+    result.assert_error(5, f"127.0.0.1:{port}", "responding", "47249135", "again")
 
 
 @pytest.mark.slow

@@ -331,6 +331,18 @@ async def test_first_node_back_shows_where_its_peers_are_and_that_it_has_no_quor
 
 
 @pytest.mark.slow
+async def test_repair_within_a_data_center_that_has_one_copy_of_each_row_is_rejected(cluster: Cluster) -> None:
+    for name in "aabb":
+        await cluster.add(2, datacenter=name)
+    first, *_ = await cluster.start(4, 2)
+    for options in [], ["--validate"], ["-pr"]:
+        result = await cluster.run(first, "repair", "-local", *options)
+        assert result.status
+        assert "no replica other than this node" in result.err
+    assert (await cluster.run(first, "repair", "-dc", "a,b")).status == 0
+
+
+@pytest.mark.slow
 async def test_quorum_note_counts_the_partitions_whose_writes_fail(cluster: Cluster) -> None:
     node, _, third, fourth = await cluster.start(4, 3)
     await cluster.stop(fourth)
