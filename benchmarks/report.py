@@ -64,6 +64,17 @@ def _format_digest_row(title: str, cases: list[Json], scenario: str) -> str:
     return _format_row(title, values, ("Cassandra",), lambda sizes: format_compression(sizes[1], sizes[0]), min)
 
 
+def _format_repair_row(title: str, result: Json, missed: int, figure: str, format_value: Callable[[float], str]) -> str:
+    """Return the row for one figure of the default repair after ``missed`` writes, beside a running Cassandra."""
+    values = {
+        name: case[figure]
+        for name, system in (("gossiper", "kvstore"), ("Cassandra", "cassandra"))
+        for case in result[system]["default"]
+        if case["writes"] == missed
+    }
+    return _format_row(title, values, ("Cassandra",), format_value, min)
+
+
 def build_summary(results: Json) -> str:
     """Return the table of the README."""
     digests, members = results["digests"]["cases"], results["processes"]["members"]
@@ -84,6 +95,7 @@ def build_summary(results: Json) -> str:
         for case in results["store"]["results"]
         if case["what"] == "puts" and case["clients"] > 1
     }
+    repairs = results["beside_cassandra"]
     swim = ("memberlist", "kinship")
     rows = [
         _format_digest_row(
@@ -100,9 +112,9 @@ def build_summary(results: Json) -> str:
         _format_row("IP traffic per second of an idle process, one of 100 ²", ip_bytes, swim, format_bytes, min),
         _format_row("CPU use of that process ²", idle_cpu, swim, "{:.2f} %".format, min),
         _format_row("All 100 processes detect a `kill -9`", detection, swim, "{:.1f} s".format, min),
-        _format_row(
-            "Finding 1,000 changed rows in a million ²", differences, ("Cassandra", "riblt"), format_bytes, min
-        ),
+        _format_repair_row("`nodetool repair` of 200 missed rows in 200,000 ³", repairs, 200, "bytes", format_bytes),
+        _format_repair_row("CPU time if 20,000 were missed ³", repairs, 20_000, "cpu_seconds", "{:.1f} s".format),
+        _format_row("Finding 1,000 changed rows in a million ²", differences, ("riblt",), format_bytes, min),
         _format_row("Writes per second in `kvstore`, 32 clients ²", puts, ("etcd",), "{:,.0f}".format, max),
     ]
     return "\n".join(["| | gossiper | Others |", "| --- | ---: | --- |", *rows])

@@ -6,7 +6,7 @@ so trees of different depths can be compared down to the leaves of the shallower
 A node stores its row count and the XOR of its rows' 128-bit digests, mixed with the hash epoch. XOR is its own inverse,
 so a row is replaced by applying the old digest with count -1 and the new digest with count +1.
 
-Cassandra's tree (utils/MerkleTree.java) is binary, is built by a full scan for each repair, and can only identify
+Cassandra's tree (utils/MerkleTree.java) is binary, is built by a scan for each repair, and can only identify
 leaves that span several rows. This tree is not rebuilt for a repair, and its leaves are compared row by row.
 """
 
