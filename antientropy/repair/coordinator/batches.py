@@ -123,7 +123,7 @@ class BatchClient:
 
         clients = self._connect(context.participants - {context.local_endpoint, *excluded_peers})
         await run_concurrently(map(validate_with, clients))
-        self._progress.add_round_trips(client.request_count for client in clients)
+        self._progress.add_round_trips(client.round_trips for client in clients)
         for result in results:
             self._combine_watermarks(result, watermarks)
         return results, failures
@@ -200,7 +200,7 @@ class BatchClient:
 
         clients = self._connect({endpoint for result in results for endpoint in result.peers})
         await run_concurrently(map(confirm_with, clients))
-        self._progress.add_round_trips(client.request_count for client in clients)
+        self._progress.add_round_trips(client.round_trips for client in clients)
 
     def _connect(self, endpoints: Collection[str]) -> list[PeerClient]:
         return [

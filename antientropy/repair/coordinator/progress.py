@@ -175,9 +175,9 @@ class RepairProgress:
         self._statistics.pairs_compared += compared
         self._statistics.pairs_equal += equal
 
-    def add_round_trips(self, request_counts: Iterable[int]) -> None:
-        """Count the requests to each of several peers. They run concurrently, so only the longest chain counts."""
-        self._statistics.round_trips += max(request_counts, default=0)
+    def add_round_trips(self, chain_lengths: Iterable[int]) -> None:
+        """Count the sequential requests to each peer. The peers work concurrently, so only the longest chain counts."""
+        self._statistics.round_trips += max(chain_lengths, default=0)
 
     def add_preview(self, source: str, target: str, sums: RowSums) -> None:
         """Add the row totals in ``sums`` to the preview of the transfer from ``source`` to ``target``."""

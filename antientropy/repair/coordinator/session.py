@@ -217,7 +217,7 @@ class RepairSession:
 
     def _build_result(self, final_step: Finish) -> SessionResult:
         state_machine = self._state_machine
-        self._progress.add_round_trips(client.request_count for client in self._clients.values())
+        self._progress.add_round_trips(client.round_trips for client in self._clients.values())
         return SessionResult(
             final_step=final_step,
             peers=tuple(state_machine.active_peers),

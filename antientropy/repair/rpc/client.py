@@ -108,7 +108,7 @@ class PeerClient:
     ) -> None:
         self.endpoint: Final = endpoint
         self.session: Final = session
-        self.request_count = 0
+        self.round_trips = 0
         """The number of requests sent to this peer. They are sequential, so this is also the number of round trips."""
         self.is_unresponsive = False
         """True if a call has been given up because the peer could not be reached or did not respond."""
@@ -535,7 +535,8 @@ class PeerClient:
         self._statistics.move_bytes += row_bytes
 
     def _record_request(self, method: str, started_at: float, find_bytes: int, row_bytes: int, attempt: int) -> None:
-        self.request_count += 1
+        if method != "Heartbeat":  # It runs beside the other requests, and none of them waits for it.
+            self.round_trips += 1
         self._statistics.requests += 1
         elapsed_seconds = asyncio.get_running_loop().time() - started_at
         self._trace(CallTrace(self.endpoint, method, find_bytes, row_bytes, elapsed_seconds, attempt + 1))

@@ -146,7 +146,7 @@ async def test_push_is_retried_while_it_makes_progress_and_counts_rows_once(
     result = await client.push(lambda: iter(sort_by_token([make_row(number) for number in range(100, 200)])))
     assert result.rows_sent == 100
     assert len(remote.rows()) == 101
-    assert client.request_count >= 1 + 7
+    assert client.round_trips >= 1 + 7
 
 
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
@@ -163,7 +163,7 @@ async def test_interrupted_fetch_resumes_without_duplicate_rows(
     peers.network.faults = MessageFault(FaultKind.DROP, "Fetch", is_request=False, index=4)
     received = await fetch_rows(client, rows)
     assert sorted(row.key for row in received) == sorted(row.key for row in rows)
-    assert client.request_count == 3
+    assert client.round_trips == 3
 
 
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
@@ -288,7 +288,7 @@ async def test_retries_are_bounded_and_use_exponential_backoff_with_jitter(peers
     peers.network.kill(remote.endpoint)
     with pytest.raises(PeerError, match="reached"):
         await client.compare(EMPTY_ROOT)
-    assert client.request_count == 5
+    assert client.round_trips == 5
 
 
 async def test_peer_marked_down_is_not_retried(peers: PeerNetwork) -> None:
@@ -297,7 +297,7 @@ async def test_peer_marked_down_is_not_retried(peers: PeerNetwork) -> None:
     peers.network.kill(remote.endpoint)
     with pytest.raises(PeerError, match="reached"):
         await client.compare(EMPTY_ROOT)
-    assert client.request_count == 1
+    assert client.round_trips == 1
 
 
 async def test_rejected_request_is_not_retried(peers: PeerNetwork) -> None:
@@ -306,7 +306,7 @@ async def test_rejected_request_is_not_retried(peers: PeerNetwork) -> None:
     client._keyspace = "other"
     with pytest.raises(PeerError, match="NOT_FOUND"):
         await client.compare(EMPTY_ROOT)
-    assert client.request_count == 1
+    assert client.round_trips == 1
 
 
 async def test_restarted_peer_loses_session_and_next_compare_reopens_it(peers: PeerNetwork) -> None:

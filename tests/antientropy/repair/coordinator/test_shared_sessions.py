@@ -253,6 +253,7 @@ async def test_long_session_still_waits_for_a_lease_that_it_meets_at_its_end() -
         updates = await run_repair(cluster[0])
         assert any(update.message.startswith("Waiting") for update in updates)
         assert updates[-1].state is RepairState.COMPLETED
+        assert updates[-1].statistics.round_trips < 30 < updates[-1].statistics.requests  # Most are heartbeats.
 
 
 async def test_range_that_changes_hands_does_not_fail_the_others_of_its_session() -> None:
