@@ -3,7 +3,7 @@
 Usage: ``python -m benchmarks.beside_cassandra [--rows N] [--missed N,...] [--runs N] [--json]``
 
 Each system runs three node processes, which all hold every row. One node misses updates while it is down, and a repair
-mends it. The run fails unless that node has the old values before the repair and the new ones after it.
+fixes it. The run fails unless that node has the old values before the repair and the new ones after it.
 
 This requires Linux with user namespaces, IPv6 on loopback and ``ip``. Cassandra requires ``java`` 17, ``mvn`` and
 memory for three heaps of 2 GB. Without ``java`` or ``mvn``, its recorded figures are shown.

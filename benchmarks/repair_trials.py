@@ -40,7 +40,7 @@ class TrialError(Exception):
 
 
 class Cluster(Protocol):
-    """A running cluster with three copies of each row, in which nothing but a requested repair mends a replica."""
+    """A running cluster with three copies of each row, in which nothing but a requested repair fixes a replica."""
 
     @property
     def pids(self) -> list[int]:
@@ -125,7 +125,7 @@ class Trials:
         """Return the medians of ``runs`` repairs, before each of which the last node misses ``write_count`` updates.
 
         Raises:
-            TrialError: If a repair had nothing to mend, left a row stale, or streamed rows between equal replicas.
+            TrialError: If a repair had nothing to fix, left a row stale, or streamed rows between equal replicas.
         """
         results = [self._run_trial(write_count, is_full=is_full) for _ in range(runs)]
         medians = {name: statistics.median_low(result[name] for result in results) for name in results[0]}
@@ -157,8 +157,8 @@ class Trials:
         values = self._cluster.read_last_node(updates)
         if not values:
             raise TrialError(f"the last node holds none of the {len(updates)} updated rows; write more of them")
-        if mended_count := sum(value == updates[key] for key, value in values.items()):
-            raise TrialError(f"the last node received {mended_count} of {len(values)} updates before the repair")
+        if received_count := sum(value == updates[key] for key, value in values.items()):
+            raise TrialError(f"the last node received {received_count} of {len(values)} updates before the repair")
         return list(values)
 
 

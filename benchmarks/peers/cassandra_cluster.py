@@ -42,7 +42,7 @@ _JAVA: Final = (
 )
 _SCHEMA: Final = (
     "CREATE KEYSPACE kv WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 3}",
-    # The reads that verify a replica must not consult or mend another one.
+    # The reads that verify a replica must not consult or repair another one.
     "CREATE TABLE kv.rows (k blob PRIMARY KEY, v blob) WITH read_repair = 'NONE' AND speculative_retry = 'NONE'",
 )
 

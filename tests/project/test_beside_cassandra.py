@@ -23,7 +23,7 @@ class FakeCluster:
 
     has_hints: bool = False
     holds_rows: bool = True
-    mends_rows: bool = True
+    fixes_rows: bool = True
     extra_streamed_count: int = 0
     pids: list[int] = field(default_factory=list)
     last_node: dict[bytes, bytes] = field(default_factory=dict)
@@ -41,7 +41,7 @@ class FakeCluster:
         return {key: self.last_node[key] for key in rows if self.holds_rows}
 
     def repair(self, *, is_full: bool) -> Json:
-        if self.mends_rows:
+        if self.fixes_rows:
             self.write(self.missed_rows)
         return {"rows_streamed": len(self.missed_rows) + self.extra_streamed_count}
 
@@ -55,7 +55,7 @@ def run_trial(cluster: FakeCluster, write_count: int) -> Json:
     return trials.measure(write_count, 1)
 
 
-def test_repair_that_mends_the_missed_rows_is_accepted() -> None:
+def test_repair_that_fixes_the_missed_rows_is_accepted() -> None:
     assert run_trial(FakeCluster(), 3) == {"writes": 3, "runs": 1, "rows_missed": 3, "rows_streamed": 3}
 
 
@@ -64,7 +64,7 @@ def test_repair_that_mends_the_missed_rows_is_accepted() -> None:
     [
         (FakeCluster(has_hints=True), 3, "before"),
         (FakeCluster(holds_rows=False), 3, "none"),
-        (FakeCluster(mends_rows=False), 3, "stale"),
+        (FakeCluster(fixes_rows=False), 3, "stale"),
         (FakeCluster(extra_streamed_count=-1), 3, "only"),
         (FakeCluster(extra_streamed_count=1), 0, "equal"),
     ],
