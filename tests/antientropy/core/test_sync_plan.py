@@ -10,7 +10,7 @@ from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from antientropy import Row
+from antientropy import Row, TokenRange
 from antientropy.core.rows import RowDigests
 from antientropy.core.sync_plan import Difference, RepairPlan, RowStates, difference, plan_repair
 
@@ -162,6 +162,11 @@ def test_colliding_tokens_are_set_aside_for_every_pair() -> None:
     assert plan.colliding_tokens.tolist() == [7]
     assert [tokens.tolist() for tokens in plan.colliding] == [[], [7], [7]]
     assert not plan.is_idle
+
+
+def test_unsettled_row_concerns_only_its_own_range() -> None:
+    plan = plan_repair([difference(to_digests({1: (2, 1), 2: (9, 1)}), to_digests({}))])
+    assert [plan.within(TokenRange(token, token)).is_settled(5) for token in (1, 2)] == [False, True]
 
 
 def test_select_keeps_only_the_masked_tokens() -> None:
