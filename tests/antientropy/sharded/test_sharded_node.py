@@ -87,6 +87,25 @@ async def test_returning_node_of_five_catches_up_in_one_session_per_replica_set(
 
 @pytest.mark.slow
 @in_cluster
+async def test_scheduled_repairs_share_sessions(cluster: ShardedCluster) -> None:
+    cluster.schedule = SchedulerSettings(period_seconds=120)
+    await cluster.grow_and_fill(5)
+    await asyncio.sleep(30)
+    # No write has failed, so only the schedule finds these rows.
+    for row in (Row(b"missed%d" % number, version_at(cluster.now()), b"value") for number in range(1_000)):
+        cluster.truth[row.key] = row
+        next(node for node in cluster.nodes.values() if node.gossiper.endpoint in node.replicas(row.key)).store.apply(
+            [row]
+        )
+    with patch.object(RepairSession, "run", autospec=True, side_effect=RepairSession.run) as run_session:
+        stores = cluster.stores.values()
+        await cluster.wait_until(lambda: sum(store.row_count for store in stores) == 3 * len(cluster.truth))
+    # Each node is the primary of some partitions in each of its six replica sets.
+    assert 0 < run_session.call_count <= 5 * 6
+
+
+@pytest.mark.slow
+@in_cluster
 async def test_cluster_is_created_although_a_node_was_replaced_before(cluster: ShardedCluster) -> None:
     cluster.replication_factor = 5
     await cluster.start(2, 5)
