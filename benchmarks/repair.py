@@ -34,10 +34,10 @@ import grpc.aio
 import numpy as np
 
 from antientropy import FixedMembership, LmdbRowStore, RepairConfig, RepairService, RepairState, Row, TokenRange
-from antientropy.sharded.core.versions import version_at, version_to_seconds
 from benchmarks.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
 from benchmarks.relay import Relay
 from benchmarks.rows import KEY_BYTES, VALUE_BYTES, build_changes, build_row, create_stores
+from gossiper_tools.kvstore.cluster.core.versions import version_at, version_to_seconds
 
 KINDS: Final = ("missing", "updated")
 RUNS: Final = 5

@@ -12,9 +12,9 @@ from collections import Counter
 from random import Random
 from typing import Final
 
-from antientropy.sharded.core.placement import PARTITIONS, Candidate, assign_owners
 from benchmarks.common import Json, create_parser, format_table, parse_numbers, print_result
 from benchmarks.sharded_cluster import REPLICATION_FACTOR, generate_host_id
+from gossiper_tools.kvstore.cluster.core.placement import PARTITIONS, Candidate, assign_owners
 
 RACKS: Final = 3
 

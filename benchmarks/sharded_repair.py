@@ -18,10 +18,10 @@ from random import Random
 from typing import Final
 
 from antientropy import RepairState
-from antientropy.sharded.core.versions import version_at
 from benchmarks.common import Json, create_parser, format_table, log_progress, print_result
 from benchmarks.rows import build_row
 from benchmarks.sharded_cluster import Cluster
+from gossiper_tools.kvstore.cluster.core.versions import version_at
 
 NODES: Final = 6
 

@@ -79,9 +79,12 @@ TARGETS: Final = {
     "replicator_triggers": ("antientropy/replicator/triggers.py", REPLICATOR_TESTS),
     "replicator_service": ("antientropy/replicator/service.py", REPLICATOR_TESTS),
     "scanned": ("antientropy/stores/scanned.py", "antientropy/replicator/test_replicator.py"),
-    "roster": ("antientropy/sharded/core/roster.py", "antientropy/sharded/core/test_roster.py"),
-    "quorum": ("antientropy/sharded/core/quorum.py", "antientropy/sharded/core/test_quorum.py"),
-    "placement": ("antientropy/sharded/core/placement.py", "antientropy/sharded/core/test_placement.py"),
+    "roster": ("gossiper_tools/kvstore/cluster/core/roster.py", "gossiper_tools/kvstore/cluster/core/test_roster.py"),
+    "quorum": ("gossiper_tools/kvstore/cluster/core/quorum.py", "gossiper_tools/kvstore/cluster/core/test_quorum.py"),
+    "placement": (
+        "gossiper_tools/kvstore/cluster/core/placement.py",
+        "gossiper_tools/kvstore/cluster/core/test_placement.py",
+    ),
     "watermarks": ("antientropy/replica/watermarks.py", "antientropy/replica/test_watermarks.py"),
     "maintenance": (
         "antientropy/repair/maintenance.py",

@@ -17,7 +17,7 @@ from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.session import RepairSession
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
 from antientropy.replica.watermarks import WatermarkStore
-from antientropy.sharded.core.quorum import View
+from gossiper_tools.kvstore.cluster.core.quorum import View
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.options import STORE_SECONDS, Options
 from tests.simulation.run import run_seed

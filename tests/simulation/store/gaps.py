@@ -31,8 +31,8 @@ from antientropy.repair.coordinator.session import RepairSession, SessionResult
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.rpc.memory import MemoryConnection
 from antientropy.replica.watermarks import WatermarkStore
-from antientropy.sharded.core.placement import PARTITIONS
 from antientropy.v1 import repair_pb2 as pb
+from gossiper_tools.kvstore.cluster.core.placement import PARTITIONS
 from tests.simulation.process import ProcessLoop
 from tests.simulation.violation import Report, Violation
 

@@ -1,0 +1,406 @@
+"""The operator interfaces of a sharded node: the ``antientropy.v1.RingAdminService`` and the data for the status page.
+
+This module also adapts the gossip and repair admin services, so that neither bypasses the handoff.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Coroutine
+from contextlib import aclosing, asynccontextmanager
+from typing import Any, Final, Protocol
+
+import grpc
+import grpc.aio
+
+from antientropy.core.hashing import token_of
+from antientropy.core.modes import RepairMode
+from antientropy.errors import ClusterError, RepairRequestError, StoreError
+from antientropy.repair.admin import Context, RepairAdmin
+from antientropy.repair.auto_repair import RepairScheduler
+from antientropy.repair.models import RepairInfo, RepairOptions
+from antientropy.repair.service import RepairService
+from antientropy.v1 import admin_pb2 as pb
+from antientropy.v1 import admin_pb2_grpc
+from gossiper import AsyncGossiper, GossipError, LeaveReport, LifecycleError
+from gossiper.admin import Application, GossipAdmin
+from gossiper.v1 import admin_pb2 as gossip_pb
+from gossiper_tools.kvstore.cluster.cluster_repair import ClusterRepair, assign_ranges
+from gossiper_tools.kvstore.cluster.core.placement import PARTITION_RANGES, PARTITIONS, partition_of
+from gossiper_tools.kvstore.cluster.core.roster import LISTED_STATES, Member, PartitionState, Roster
+from gossiper_tools.kvstore.cluster.handoff import HandoffStatus
+from gossiper_tools.kvstore.cluster.ring import DIGEST_KEY, JOINING_KEY
+from peerkit.rpc.admission import require_admin
+
+#: The interval between the progress updates of a decommission or a cleanup.
+_UPDATE_INTERVAL_SECONDS: Final = 0.25
+_STATE_NUMBERS: Final = {
+    int(state): pb.PartitionState.Value(f"PARTITION_STATE_{state.name}") for state in PartitionState
+}
+
+
+class AdministeredNode(Protocol):
+    """The part of :class:`~antientropy.ShardedNode` that the admin services use. That class documents it."""
+
+    # ruff: disable[D102]
+    @property
+    def gossiper(self) -> AsyncGossiper: ...
+    @property
+    def keyspace(self) -> str: ...
+    @property
+    def roster(self) -> Roster: ...
+    @property
+    def failure(self) -> str | None: ...
+    @property
+    def leave_report(self) -> LeaveReport | None: ...
+    def is_member_alive(self, host_id: str) -> bool: ...
+    def status(self) -> HandoffStatus: ...
+    async def decommission(self, *, force: bool = False) -> None: ...
+    async def cancel_decommission(self) -> None: ...
+    async def cleanup(self) -> int: ...
+    async def remove(self, host_id: str, *, force: bool = False) -> None: ...
+    async def recreate_lost_partitions(self, partitions: Collection[int] | None = None) -> int: ...
+    async def set_replication_factor(self, factor: int) -> None: ...
+
+    # ruff: enable[D102]
+
+
+class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
+    """The gRPC service through which ``nodetool`` inspects the partitions of a node and follows its handoff.
+
+    The methods are documented in ``proto/antientropy/v1/admin.proto``.
+
+    Args:
+        node: The node to administer.
+    """
+
+    def __init__(self, node: AdministeredNode) -> None:
+        self._node = node
+
+    def register(self, server: grpc.aio.Server) -> None:
+        """Add this service to a gRPC server that has not been started yet."""
+        tls = self._node.gossiper.credentials
+        admin_pb2_grpc.add_RingAdminServiceServicer_to_server(self, require_admin(server, tls))
+
+    @asynccontextmanager
+    async def _handle(self, context: Context, keyspace: str = "") -> AsyncIterator[None]:
+        """Check that the node can serve a request, and abort the call if the block raises an expected error."""
+        if not self._node.roster.members:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "this node is starting")
+        if keyspace not in {"", self._node.keyspace}:
+            await context.abort(grpc.StatusCode.NOT_FOUND, f"unknown keyspace; this node serves: {self._node.keyspace}")
+        try:
+            yield
+        except (ClusterError, GossipError, StoreError) as error:
+            await context.abort(grpc.StatusCode.ABORTED, str(error))
+
+    async def DescribeRing(self, request: pb.DescribeRingRequest, context: Context) -> pb.DescribeRingResponse:  # noqa: N802 - generated name, as all below
+        """Return this node's view of the members and partitions, and the progress of its handoff."""
+        async with self._handle(context, request.keyspace):
+            node, roster = self._node, self._node.roster
+            lost = set(roster.find_lost_partitions())
+            return pb.DescribeRingResponse(
+                keyspace=node.keyspace,
+                created=bool(roster.created_at),
+                replication_factor=roster.replication_factor,
+                members=(_describe_member(node, member) for member in _list_members(roster)),
+                partitions=(_describe_partition(node, partition, lost) for partition in range(PARTITIONS)),
+                handoff=_describe_handoff(node),
+                host_id=node.gossiper.host_id,
+                failure=node.failure or "",
+            )
+
+    async def GetEndpoints(self, request: pb.GetEndpointsRequest, context: Context) -> pb.GetEndpointsResponse:  # noqa: N802
+        """Return the replicas of a key."""
+        async with self._handle(context, request.keyspace):
+            roster = self._node.roster
+            partition = _describe_partition(self._node, partition_of(request.key), roster.find_lost_partitions())
+            created = bool(roster.created_at)
+            return pb.GetEndpointsResponse(token=token_of(request.key), partition=partition, created=created)
+
+    async def Decommission(self, request: pb.DecommissionRequest, context: Context) -> AsyncIterator[pb.HandoffUpdate]:  # noqa: N802
+        """Hand off all partitions and leave the cluster."""
+        async with self._handle(context), aclosing(self._follow(self._decommission(force=request.force))) as updates:
+            async for update in updates:
+                yield update
+
+    async def _decommission(self, *, force: bool) -> None:
+        node = self._node
+        if not (self._is_leaving() or node.failure or node.gossiper.info().gossip_active):
+            raise ClusterError("cannot hand off partitions while gossip is off; restart the node")
+        await node.decommission(force=force)
+
+    async def CancelDecommission(  # noqa: N802
+        self, _: pb.CancelDecommissionRequest, context: Context
+    ) -> pb.CancelDecommissionResponse:
+        """Stop a decommission."""
+        async with self._handle(context):
+            was_leaving = self._is_leaving()
+            await self._node.cancel_decommission()
+            return pb.CancelDecommissionResponse(endpoint=self._node.gossiper.endpoint, changed=was_leaving)
+
+    async def Cleanup(self, request: pb.CleanupRequest, context: Context) -> AsyncIterator[pb.HandoffUpdate]:  # noqa: N802
+        """Wait until this node has dropped every partition that it does not own."""
+        async with self._handle(context, request.keyspace), aclosing(self._follow(self._node.cleanup())) as updates:
+            async for update in updates:
+                yield update
+
+    async def RecreatePartitions(  # noqa: N802
+        self, request: pb.RecreatePartitionsRequest, context: Context
+    ) -> pb.RecreatePartitionsResponse:
+        """Make lost partitions available again, with the rows that are left."""
+        async with self._handle(context):
+            count = await self._node.recreate_lost_partitions(set(request.partitions))
+            lost_count = len(self._node.roster.find_lost_partitions())
+            return pb.RecreatePartitionsResponse(recreated_count=count, lost_count=lost_count)
+
+    async def SetReplicationFactor(  # noqa: N802
+        self, request: pb.SetReplicationFactorRequest, context: Context
+    ) -> pb.SetReplicationFactorResponse:
+        """Start to change the replication factor of the cluster."""
+        async with self._handle(context):
+            is_new = request.replication_factor != self._node.roster.replication_factor
+            await self._node.set_replication_factor(request.replication_factor)
+            return pb.SetReplicationFactorResponse(changed=is_new)
+
+    def _is_leaving(self) -> bool:
+        return self._node.roster.members[self._node.gossiper.host_id].is_leaving
+
+    async def _follow(self, operation: Coroutine[Any, Any, object]) -> AsyncGenerator[pb.HandoffUpdate, None]:
+        """Yield the progress of the handoff until ``operation`` has finished. Cancelling it only ends the waiting."""
+        node = self._node
+        endpoint, dropped_count = node.gossiper.endpoint, node.status().rows_dropped
+        task = asyncio.create_task(operation, name="antientropy admin")
+        try:
+            while not (await asyncio.wait({task}, timeout=_UPDATE_INTERVAL_SECONDS))[0]:
+                yield pb.HandoffUpdate(endpoint=endpoint, handoff=_describe_handoff(node))
+            task.result()
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+        handoff, report = _describe_handoff(node), node.leave_report or LeaveReport((), ())
+        yield pb.HandoffUpdate(
+            endpoint=endpoint,
+            handoff=handoff,
+            done=True,
+            rows_dropped=handoff.rows_dropped - dropped_count,
+            informed_peers=sorted(report.informed_peers),
+            uninformed_peers=sorted(report.uninformed_peers),
+        )
+
+
+class ShardedGossipAdmin(GossipAdmin):
+    """The gossip admin service of a sharded node, on which no departure or removal bypasses the roster's checks."""
+
+    def __init__(self, node: AdministeredNode, application: Application | None) -> None:
+        super().__init__(node.gossiper, application)
+        self._sharded_node = node
+
+    def _check_can_leave(self) -> None:
+        raise LifecycleError("a sharded node must hand off its partitions before it leaves; use nodetool decommission")
+
+    def _check_can_assassinate(self, endpoint: str) -> None:
+        if host_id := self._sharded_node.roster.host_ids.get(endpoint):
+            raise LifecycleError(
+                f"{endpoint} is a member of a sharded cluster; stop it, and use nodetool removenode [--force] {host_id}"
+            )
+        self._check_roster_is_known()
+
+    def _expand_host_id(self, prefix: str) -> str:
+        """Return the host id in the roster or in gossip that starts with ``prefix``, or ``prefix`` if there is none."""
+        node = self._sharded_node
+        known_ids = {*node.roster.members, *(view.host_id for view in node.gossiper.members() if view.host_id)}
+        matches = [host_id for host_id in known_ids if host_id.lower().startswith(prefix.lower())]
+        if not prefix or (len(matches) > 1 and prefix not in matches):
+            raise ValueError(f"host id prefix {prefix!r} is ambiguous; use a longer prefix")
+        return matches[0] if len(matches) == 1 else prefix
+
+    async def _remove(self, request: gossip_pb.RemoveRequest) -> gossip_pb.RemoveResponse:
+        node, members = self._sharded_node, self._sharded_node.roster.members
+        host_id = self._expand_host_id(request.host_id)
+        if host_id not in members:  # For example, a seed or a witness that runs without a store.
+            self._check_roster_is_known()
+            return await super()._remove(request)
+        try:
+            await node.remove(host_id, force=request.force)
+        except (ClusterError, StoreError) as error:
+            raise LifecycleError(str(error)) from None
+        return gossip_pb.RemoveResponse(endpoint=members[host_id].endpoint, host_id=host_id)
+
+    def _check_roster_is_known(self) -> None:
+        """Reject a removal on a node that has just started, because it cannot tell who holds partitions."""
+        roster = self._sharded_node.roster
+        for view in self._sharded_node.gossiper.members():
+            is_known = view.host_id in roster.members or view.host_id in roster.removed
+            if view.alive and view.get(DIGEST_KEY) is not None and not is_known:
+                raise LifecycleError(f"this node has not received the roster of {view.endpoint} yet; try again")
+
+
+class ShardedRepairAdmin(RepairAdmin):
+    """The repair admin service of a sharded node, whose repairs cover the whole cluster."""
+
+    def __init__(self, node: AdministeredNode, service: RepairService, scheduler: RepairScheduler) -> None:
+        super().__init__(service, scheduler)
+        self._node = node
+        self._cluster_repairs: dict[str, ClusterRepair] = {}
+
+    async def DescribeReplica(self, request: pb.DescribeReplicaRequest, context: Context) -> pb.DescribeReplicaResponse:  # noqa: N802
+        """Describe the replica with the cluster's replication factor, which a range exceeds during its handoff."""
+        response = await super().DescribeReplica(request, context)
+        response.replication_factor = self._node.roster.replication_factor
+        return response
+
+    def _run_repair(
+        self, keyspace: str, options: RepairOptions, *, held_only: bool
+    ) -> AsyncGenerator[pb.RepairUpdate, None]:
+        is_local = options.primary_only or options.mode is RepairMode.PULL
+        if is_local and self._node.roster.find_lost_partitions():  # They would be reported as in sync.
+            raise RepairRequestError(
+                "some partitions are lost; run nodetool recreate, or repair without -pr and --pull"
+            )
+        if not (is_local or held_only) and keyspace == self._node.keyspace:
+            assignment = assign_ranges(self._service, self._node.roster, keyspace, options)
+            if assignment.uncovered or assignment.parts.keys() - {self._service.membership.local_endpoint}:
+                return self._follow_repair(ClusterRepair(self._service, keyspace, options, assignment))
+        return super()._run_repair(keyspace, options, held_only=True)
+
+    async def _follow_repair(self, repair: ClusterRepair) -> AsyncGenerator[pb.RepairUpdate, None]:
+        self._cluster_repairs[repair.repair_id] = repair
+        try:
+            async with aclosing(repair.follow()) as updates:
+                async for update in updates:
+                    yield update
+        finally:
+            del self._cluster_repairs[repair.repair_id]
+            await repair.stop()
+
+    def list_cluster_repairs(self) -> list[RepairInfo]:
+        """Return the running repairs that this node has split among several coordinators."""
+        repairs = [repair.info for repair in self._cluster_repairs.values()]
+        return [repair for repair in repairs if not repair.state.is_final]
+
+    async def _list_repairs(self) -> list[RepairInfo]:
+        return self.list_cluster_repairs() + await super()._list_repairs()
+
+    async def _cancel_repair(self, repair_id: str) -> None:
+        if repair_id in self._cluster_repairs:
+            await self._cluster_repairs[repair_id].stop()
+        else:
+            await super()._cancel_repair(repair_id)
+
+
+def build_ring_overview(node: AdministeredNode, blocker: str) -> dict[str, object]:
+    """Return JSON-compatible data about the partitions of each member, and ``blocker``, for the status page."""
+    roster, handoff = node.roster, node.status()
+    members = []
+    for member in _list_members(roster):
+        description = _describe_member(node, member)
+        members.append(
+            {
+                "endpoint": description.endpoint,
+                "rack": member.rack,
+                "alive": description.alive,
+                "state": pb.MemberState.Name(description.state).rpartition("_")[2].lower(),
+                "replication_factor": member.replication_factor,
+                "partitions": _classify_partitions(roster, member),
+            }
+        )
+    return {
+        "created": bool(roster.created_at),
+        "replication_factor": roster.replication_factor,
+        "members": members,
+        "lost": roster.find_lost_partitions(),
+        "blocker": node.failure or blocker,
+        "rows_streamed": handoff.rows_streamed,
+        "rows_dropped": handoff.rows_dropped,
+        "rows_per_second": handoff.rows_per_second,
+        "remaining_seconds": handoff.remaining_seconds,
+    }
+
+
+def _list_members(roster: Roster) -> list[Member]:
+    return [member for member in roster.members.values() if not roster.is_removed(member)]
+
+
+def _classify_partitions(roster: Roster, member: Member) -> str:
+    """Return one character per partition: "c" (owned and complete), "i" (incoming), "o" (outgoing) or "." (none)."""
+    kinds = ""
+    for state, owners in zip(member.partitions, roster.owners, strict=True):
+        if member.host_id in owners:
+            kinds += "c" if state == PartitionState.COMPLETE else "i"
+        else:
+            kinds += "." if state == PartitionState.NONE else "o"
+    return kinds
+
+
+def _describe_member(node: AdministeredNode, member: Member) -> pb.RingMember:
+    kinds, view = _classify_partitions(node.roster, member), node.gossiper.member(member.endpoint)
+    is_new = "c" not in kinds or (view is not None and view.get(JOINING_KEY) == "1")
+    if member.is_leaving:
+        state = pb.MEMBER_STATE_LEAVING
+    elif "i" in kinds and is_new:
+        state = pb.MEMBER_STATE_JOINING
+    else:
+        state = pb.MEMBER_STATE_MOVING if "i" in kinds or "o" in kinds else pb.MEMBER_STATE_NORMAL
+    return pb.RingMember(
+        host_id=member.host_id,
+        endpoint=node.roster.endpoints[member.host_id],
+        datacenter=member.datacenter,
+        rack=member.rack,
+        alive=node.is_member_alive(member.host_id),
+        state=state,
+        replication_factor=member.replication_factor,
+        owned_count=kinds.count("c") + kinds.count("i"),
+        incoming_count=kinds.count("i"),
+        outgoing_count=kinds.count("o"),
+    )
+
+
+def _describe_partition(node: AdministeredNode, partition: int, lost: Collection[int]) -> pb.Partition:
+    roster = node.roster
+    owners, token_range = roster.owners[partition], PARTITION_RANGES[partition]
+    replicas = (
+        pb.PartitionReplica(
+            endpoint=roster.endpoints[host_id],
+            owner=host_id in owners,
+            state=_STATE_NUMBERS[roster.members[host_id].partitions[partition]],
+            alive=node.is_member_alive(host_id),
+        )
+        for host_id in dict.fromkeys([*owners, *roster.find_members(partition, LISTED_STATES)])
+    )
+    # The holders decide, and not the owners, which differ from them during a handoff.
+    view = roster.views[partition]
+    live_members = set(filter(node.is_member_alive, view.writable))
+    return pb.Partition(
+        partition=partition,
+        token_range=pb.TokenRange(first=token_range.first, last=token_range.last),
+        replicas=replicas,
+        lost=partition in lost,
+        has_quorum=view.is_read_quorum(live_members) and view.is_write_quorum(live_members),
+    )
+
+
+def _describe_handoff(node: AdministeredNode) -> pb.Handoff:
+    status, roster = node.status(), node.roster
+    kinds = _classify_partitions(roster, roster.members[node.gossiper.host_id])
+    unreceived = [part for part, kind in enumerate(kinds) if kind == "o" and not roster.are_owners_complete(part)]
+    waits_for = {
+        roster.endpoints[owner]
+        for partition in unreceived
+        for owner in roster.owners[partition]
+        if roster.members[owner].partitions[partition] != PartitionState.COMPLETE
+    }
+    return pb.Handoff(
+        owned_count=status.owned,
+        incoming_count=status.incoming,
+        outgoing_count=status.outgoing,
+        rows_streamed=status.rows_streamed,
+        rows_dropped=status.rows_dropped,
+        blocker=status.blocker,
+        repair_id="" if status.repair is None else status.repair.repair_id,
+        repair_ratio=0.0 if status.repair is None else status.repair.progress,
+        waits_for=sorted(waits_for),
+        unreceived_count=len(unreceived),
+        rows_per_second=status.rows_per_second,
+        remaining_seconds=status.remaining_seconds,
+    )
