@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
-
 
 class AntiEntropyError(Exception):
     """The base class of all exceptions in this library."""
@@ -47,55 +45,6 @@ class StoreClosedError(StoreError):
 
 class RowRejectedError(StoreError):
     """A row is invalid, for example because its key, value or version exceeds a limit."""
-
-
-class ClusterError(AntiEntropyError):
-    """A node cannot start, or an operation on its cluster is unsafe or did not finish."""
-
-
-class RemovedError(ClusterError):
-    """A node cannot start because it was decommissioned, removed or replaced. Retrying does not help."""
-
-
-class Reason(StrEnum):
-    """The cause of a :class:`RequestError`."""
-
-    INVALID_REQUEST = "invalid_request"
-    """The request is malformed or exceeds a limit. It had no effect."""
-    NOT_ENOUGH_REPLICAS = "not_enough_replicas"
-    """Too few replicas of a key are alive, so nothing was sent for that key."""
-    INCOMPLETE = "incomplete"
-    """Too few replicas of a key have all of their rows, so nothing was sent for that key."""
-    REPLICA_FAILURE = "replica_failure"
-    """Too many replicas failed."""
-    WRITE_TIMEOUT = "write_timeout"
-    """A quorum did not acknowledge the write in time."""
-    READ_TIMEOUT = "read_timeout"
-    """A quorum did not respond to the read in time."""
-    STORAGE = "storage"
-    """The stores of too many replicas failed, for example because their disks are full."""
-    OVERLOADED = "overloaded"
-    """A queue is full. Try again later."""
-    TOO_OLD = "too_old"
-    """A repair raised the write fence while the write was in flight. Try again."""
-    STOPPING = "stopping"
-    """The node is not running, or no longer belongs to the cluster. Use another node."""
-
-
-class RequestError(AntiEntropyError):
-    """A read or a write on a sharded cluster failed. A failed write may still take effect, and can be repeated.
-
-    Args:
-        reason: The cause, which is available as the attribute of the same name.
-        message: A human-readable description.
-    """
-
-    def __init__(self, reason: Reason, message: str) -> None:
-        super().__init__(reason, message)
-        self.reason = reason
-
-    def __str__(self) -> str:
-        return str(self.args[1])
 
 
 class RepairError(AntiEntropyError):
@@ -145,7 +94,7 @@ class StaleReplicaError(RepairError):
         self.detail = (
             f"is stale and may resurrect deleted rows: {purged_endpoint} has purged tombstones that it may have missed."
             " Restart it with its store moved aside, and let repair fill a new one before you empty another node."
-            " If only stale replicas have the rows, keep their stores: run nodetool recreate in a sharded cluster, or"
+            " If only stale replicas have the rows, keep their stores: run nodetool recreate in a kvstore cluster, or"
             " else move all other stores aside"
         )
         super().__init__(f"{stale_endpoint} {self.detail}")

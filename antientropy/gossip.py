@@ -1,30 +1,16 @@
-"""The helpers for a gossiper that the replicator, the map and the sharded store share. Repair does not use them."""
+"""The helpers for a gossiper that the replicator, the map and kvstore share. Repair does not use them."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
 from typing import Final
-from weakref import WeakSet
 
 from antientropy.core.hashing import token_of
-from antientropy.errors import ConfigError
 from gossiper import AsyncGossiper, JoinError, Status
 
 #: The statuses of a former member. The gossiper's own set is internal, and this package uses only its public names.
 GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVED})
-
-
-_repairing_members: Final = WeakSet[object]()
-
-
-def reserve_repair_service(gossiper: object) -> None:
-    """Raise ``ConfigError`` for a member's second repair service, whose calls would all reach the first one."""
-    if gossiper in _repairing_members:
-        raise ConfigError(
-            ["a ShardedNode cannot share its gossiper with a replicator or another node; create a second"]
-        )
-    _repairing_members.add(gossiper)
 
 
 async def publish_changes(gossiper: AsyncGossiper, values: Mapping[str, str]) -> None:

@@ -2,7 +2,7 @@
 
 A root is an XOR and a count, so the root of a range is the difference of two prefixes, where the prefix at token t
 summarizes all rows up to and including t. The hash tree has the prefix at the end of every leaf. The prefix at any
-other token needs the rows of one leaf. They are read once, and the prefix is then updated with every change.
+other token needs the rows of one leaf. Only a repair of a token range that an operator has chosen has such ends.
 """
 
 from __future__ import annotations
@@ -32,9 +32,6 @@ from antientropy.core.tokens import (
 )
 from antientropy.core.tombstones import find_expired
 from antientropy.limits import RANGES_PER_REPAIR_MAX, VERSION_MAX
-
-#: The maximum number of remembered prefixes (512 KiB), which is enough for both ends of the ranges of two full calls.
-BOUNDARIES_MAX: Final = 4 * RANGES_PER_REPAIR_MAX
 
 Tokens = NDArray[np.uint64]
 
@@ -113,8 +110,8 @@ class RootsQuery:
 class LiveIndex(Index):
     """The index that follows a store's changes. It also computes the roots of ranges, but its copies do not.
 
-    To compute roots, pass the rows of :meth:`find_missing_edges` to :meth:`add_boundaries`, and then pass the
-    tombstones below :meth:`find_expiry_version` to :meth:`compute_roots`. The rows must match the index throughout.
+    :meth:`compute_roots` needs the rows of :meth:`find_cut_leaves` and the tombstones below
+    :meth:`find_expiry_version`, which must match the index.
     """
 
     def __init__(self, depth: int, epoch: int) -> None:
@@ -123,8 +120,6 @@ class LiveIndex(Index):
         self._prefix_tree = self.tree if depth >= BUCKET_LEVEL else HashTree(BUCKET_LEVEL, epoch=epoch)
         self._leaf_bits = LEVEL_BITS * self._prefix_tree.depth
         self._leaf_mask = np.uint64((1 << TOKEN_BITS - self._leaf_bits) - 1)
-        self._boundaries: Tokens = np.empty(0, np.uint64)
-        self._prefixes = _Sums.zero(0)
         self._tombstone_bounds = np.full(BUCKETS, VERSION_MAX, np.uint64)
         """For each bucket, a version below which it has no tombstone."""
 
@@ -141,8 +136,6 @@ class LiveIndex(Index):
     def _track(self, changes: Changes) -> None:
         if self._prefix_tree is not self.tree:
             self._prefix_tree.apply_changes(changes.tokens, changes.digests, changes.signs)
-        if len(self._boundaries):
-            self._prefixes = self._prefixes.plus(_sum_prefixes(self._boundaries, [changes], self.epoch))
         rows = RowDigests(changes.tokens, changes.versions, changes.digests)
         added_tombstones = rows.take(rows.tombstones & (changes.signs > 0))
         np.minimum.at(self._tombstone_bounds, bucket_of(added_tombstones.tokens), added_tombstones.versions)
@@ -151,43 +144,34 @@ class LiveIndex(Index):
         is_inside: NDArray[np.bool_] = (boundaries & self._leaf_mask) != self._leaf_mask
         return is_inside
 
-    def _find_missing_boundaries(self, query: RootsQuery) -> Tokens:
+    def find_cut_leaves(self, query: RootsQuery) -> list[TokenRange]:
+        """Return the ascending, disjoint parts of leaves whose rows :meth:`compute_roots` needs."""
         boundaries = query.boundaries[self._is_inside_leaf(query.boundaries)]
-        return np.setdiff1d(boundaries, self._boundaries, assume_unique=True)
-
-    def find_missing_edges(self, query: RootsQuery) -> list[TokenRange]:
-        """Return the ascending, disjoint ranges whose rows :meth:`add_boundaries` needs."""
-        boundaries = self._find_missing_boundaries(query)
         last_by_first = dict(zip((boundaries & ~self._leaf_mask).tolist(), boundaries.tolist(), strict=True))
         return [TokenRange(first, last) for first, last in last_by_first.items()]
 
-    def add_boundaries(self, query: RootsQuery, edge_rows: Iterable[RowDigests]) -> None:
-        """Remember the prefixes that `query` needs, given all rows in its missing edges."""
-        boundaries = self._find_missing_boundaries(query)
+    def _sum_inside_leaves(self, boundaries: Tokens, edge_rows: Iterable[RowDigests]) -> _Sums:
+        """Return the prefix at each of the `boundaries`, none of which is the end of a leaf."""
         leaves = nodes_for_tokens(boundaries, self._leaf_bits)
         edge_sums = _Sums.zero(1).followed_by(_sum_prefixes(boundaries, map(Changes.from_added, edge_rows), self.epoch))
         # The edge rows of earlier leaves are part of those leaves, which the tree already counts.
         within_leaf = edge_sums.take(slice(1, None)).minus(edge_sums.take(np.searchsorted(leaves, leaves)))
-        prefixes = _sum_leaves(self._prefix_tree, leaves).plus(within_leaf)
-        is_kept = np.ones(len(self._boundaries), np.bool_)
-        if len(self._boundaries) + len(boundaries) > BOUNDARIES_MAX:
-            is_kept = np.isin(self._boundaries, query.boundaries)
-        boundaries = np.concatenate((self._boundaries[is_kept], boundaries))
-        order = np.argsort(boundaries)
-        self._boundaries = boundaries[order]
-        self._prefixes = self._prefixes.take(is_kept).followed_by(prefixes).take(order)
+        return _sum_leaves(self._prefix_tree, leaves).plus(within_leaf)
 
     def find_expiry_version(self, query: RootsQuery) -> int:
         """Return a version above all tombstones that `query` hides, or 0 if it is certain to hide none."""
         return int(query.purge_watermarks.max(where=query.purge_watermarks > self._tombstone_bounds, initial=0))
 
-    def compute_roots(self, query: RootsQuery, tombstones: Iterable[RowDigests]) -> list[Root]:
-        """Return the root of each range, given all tombstones below :meth:`find_expiry_version`."""
+    def compute_roots(
+        self, query: RootsQuery, edge_rows: Iterable[RowDigests], tombstones: Iterable[RowDigests]
+    ) -> list[Root]:
+        """Return the root of each range, given the rows of the cut leaves and the tombstones that may be hidden."""
         boundaries = query.boundaries
         prefixes = _sum_leaves(self._prefix_tree, nodes_for_tokens(boundaries, self._leaf_bits) + 1)
         is_inside = self._is_inside_leaf(boundaries)
-        remembered = self._prefixes.take(np.searchsorted(self._boundaries, boundaries[is_inside]))
-        prefixes.digests[is_inside], prefixes.counts[is_inside] = remembered.digests, remembered.counts
+        if is_inside.any():
+            inside = self._sum_inside_leaves(boundaries[is_inside], edge_rows)
+            prefixes.digests[is_inside], prefixes.counts[is_inside] = inside.digests, inside.counts
 
         bounds = np.full(BUCKETS, self.find_expiry_version(query), np.uint64)
 

@@ -24,6 +24,7 @@ from antientropy.repair.metrics import MAP_TEXTS
 from gossiper import AsyncGossiper, Gossiper, NotRunningError
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
+from peerkit.rpc.admission import MAP_ADMIN
 from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, run_to_completion
 
 if TYPE_CHECKING:
@@ -180,7 +181,7 @@ class _MapBase(Mapping[str, Any]):
             admin = MapAdmin(lambda name: _replicators.get((self._gossiper_id, name)))
             add_MapAdminServiceServicer_to_server(admin, server)
 
-        add_lazy_service(server, "antientropy.v1.MapAdminService", register)
+        add_lazy_service(server, MAP_ADMIN, register)
 
     def _collect_samples(self) -> Iterator[Sample]:
         if self._replicator is not None:

@@ -39,22 +39,6 @@ TEXTS: Final = MappingProxyType(
         "antientropy_ranges_waiting{keyspace}": "Scheduled ranges that are waiting for a replica that is down.",
         "antientropy_unrepaired_seconds_max{keyspace}": "The longest time since any scheduled range was last repaired, "
         "in seconds.",
-        "antientropy_partitions_owned{keyspace}": "Partitions that this node owns. Only sharded nodes have this and "
-        "the following metrics.",
-        "antientropy_partitions_incoming{keyspace}": "Owned partitions that are not complete on this node yet.",
-        "antientropy_partitions_outgoing{keyspace}": "Partitions that this node holds but no longer owns.",
-        "antientropy_partitions_lost{keyspace}": "Partitions of the cluster that have no replica left. Should stay at "
-        "0.",
-        "antientropy_handoff_blocked{keyspace}": "1 while the handoff of this node cannot finish or the cluster has "
-        "not been created, otherwise 0.",
-        "antientropy_rows": "Rows on this node, including tombstones.",
-        "antientropy_tombstones": "Tombstones on this node, which are kept until all replicas have them.",
-        "antientropy_stored_bytes": "The storage space that the rows use, in bytes.",
-        "antientropy_rows_rejected_total": "Rows that the store rejected as too old, or because it had given their "
-        "partition away.",
-        "antientropy_commits_total": "Transactions for the writes of clients, including failed ones.",
-        "antientropy_commit_seconds_total": "Total duration of the successful transactions, in seconds.",
-        "antientropy_commit_failures_total": "Transactions for the writes of clients that failed.",
     }
 )
 

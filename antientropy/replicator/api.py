@@ -26,7 +26,7 @@ from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary, finalize
 
 from antientropy.errors import ServiceStoppedError
-from antientropy.gossip import reserve_repair_service, wait_for_join
+from antientropy.gossip import wait_for_join
 from antientropy.repair.metrics import TEXTS
 from antientropy.repair.models import RepairUpdate
 from antientropy.repair.rpc import memory
@@ -58,7 +58,6 @@ class _Keyspaces:
         self.functions: dict[str, tuple[ScanFunction, MergeFunction]] = {}
         self._gossiper = gossiper
         self._service: ReplicatorService | None = None
-        reserve_repair_service(gossiper)
         gossiper.attach(self._run)
         gossiper.add_service(lambda server: self._create_service(None).register(server))
 
@@ -257,7 +256,6 @@ class Replicator(_ReplicatorBase[Gossiper]):
         TypeError: An argument has the wrong type, or a function is async.
         ValueError: The keyspace is invalid or in use on this gossiper, the name of the store is invalid, or the
             interval is not positive.
-        ConfigError: The gossiper belongs to a ``ShardedNode``.
         LifecycleError: The gossiper has already been started.
 
     Example:

@@ -39,7 +39,7 @@ class RepairAdminServiceStub:
     """Describes this node's replica of a keyspace."""
     Repair: _grpc.UnaryStreamMultiCallable[_admin_pb2.RepairRequest, _admin_pb2.RepairUpdate]
     """Runs a repair with this node as the coordinator. The last update has a final state. Cancelling the call cancels the
-    repair. A sharded node delegates the ranges that it does not hold to their replicas, and reports the sum.
+    repair. A kvstore node delegates the ranges that it does not hold to their replicas, and reports the sum.
     """
     ListRepairs: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListRepairsRequest, _admin_pb2.ListRepairsResponse]
     """Lists the running repairs."""
@@ -65,7 +65,7 @@ class RepairAdminServiceAsyncStub(RepairAdminServiceStub):
     """Describes this node's replica of a keyspace."""
     Repair: _aio.UnaryStreamMultiCallable[_admin_pb2.RepairRequest, _admin_pb2.RepairUpdate]  # type: ignore[assignment]
     """Runs a repair with this node as the coordinator. The last update has a final state. Cancelling the call cancels the
-    repair. A sharded node delegates the ranges that it does not hold to their replicas, and reports the sum.
+    repair. A kvstore node delegates the ranges that it does not hold to their replicas, and reports the sum.
     """
     ListRepairs: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListRepairsRequest, _admin_pb2.ListRepairsResponse]  # type: ignore[assignment]
     """Lists the running repairs."""
@@ -100,7 +100,7 @@ class RepairAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.RepairUpdate], _abc.AsyncIterator[_admin_pb2.RepairUpdate]]:
         """Runs a repair with this node as the coordinator. The last update has a final state. Cancelling the call cancels the
-        repair. A sharded node delegates the ranges that it does not hold to their replicas, and reports the sum.
+        repair. A kvstore node delegates the ranges that it does not hold to their replicas, and reports the sum.
         """
 
     @_abc_1.abstractmethod
@@ -168,121 +168,6 @@ class RepairAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Pauses or resumes scheduled repairs. A restart of the node also ends a pause."""
 
 def add_RepairAdminServiceServicer_to_server(servicer: RepairAdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
-
-class RingAdminServiceStub:
-    """Only the nodes of a sharded cluster have this service. Dead members are removed with GossipAdminService.Remove."""
-
-    @_typing.overload
-    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
-    @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> RingAdminServiceAsyncStub: ...
-    DescribeRing: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DescribeRingRequest, _admin_pb2.DescribeRingResponse]
-    """Returns this node's view of the members and partitions, and the progress of its own handoff."""
-    GetEndpoints: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetEndpointsRequest, _admin_pb2.GetEndpointsResponse]
-    """Returns the replicas of a key."""
-    Decommission: _grpc.UnaryStreamMultiCallable[_admin_pb2.DecommissionRequest, _admin_pb2.HandoffUpdate]
-    """Hands off all partitions and leaves the cluster. The decommission continues if the call is cancelled, and calling
-    again follows it.
-    """
-    CancelDecommission: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CancelDecommissionRequest, _admin_pb2.CancelDecommissionResponse]
-    """Stops a decommission. The node takes its partitions back."""
-    Cleanup: _grpc.UnaryStreamMultiCallable[_admin_pb2.CleanupRequest, _admin_pb2.HandoffUpdate]
-    """Waits until this node has handed off and dropped every partition that it does not own."""
-    RecreatePartitions: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecreatePartitionsRequest, _admin_pb2.RecreatePartitionsResponse]
-    """Accepts the loss of partitions that have no replica left, and makes them available again without rows."""
-    SetReplicationFactor: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetReplicationFactorRequest, _admin_pb2.SetReplicationFactorResponse]
-    """Starts to change the replication factor of the cluster. The change is over when DescribeRing reports that every
-    member has adopted it. Repeating the call has no effect.
-    """
-
-@_typing.type_check_only
-class RingAdminServiceAsyncStub(RingAdminServiceStub):
-    """Only the nodes of a sharded cluster have this service. Dead members are removed with GossipAdminService.Remove."""
-
-    def __init__(self, channel: _aio.Channel) -> None: ...
-    DescribeRing: _aio.UnaryUnaryMultiCallable[_admin_pb2.DescribeRingRequest, _admin_pb2.DescribeRingResponse]  # type: ignore[assignment]
-    """Returns this node's view of the members and partitions, and the progress of its own handoff."""
-    GetEndpoints: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetEndpointsRequest, _admin_pb2.GetEndpointsResponse]  # type: ignore[assignment]
-    """Returns the replicas of a key."""
-    Decommission: _aio.UnaryStreamMultiCallable[_admin_pb2.DecommissionRequest, _admin_pb2.HandoffUpdate]  # type: ignore[assignment]
-    """Hands off all partitions and leaves the cluster. The decommission continues if the call is cancelled, and calling
-    again follows it.
-    """
-    CancelDecommission: _aio.UnaryUnaryMultiCallable[_admin_pb2.CancelDecommissionRequest, _admin_pb2.CancelDecommissionResponse]  # type: ignore[assignment]
-    """Stops a decommission. The node takes its partitions back."""
-    Cleanup: _aio.UnaryStreamMultiCallable[_admin_pb2.CleanupRequest, _admin_pb2.HandoffUpdate]  # type: ignore[assignment]
-    """Waits until this node has handed off and dropped every partition that it does not own."""
-    RecreatePartitions: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecreatePartitionsRequest, _admin_pb2.RecreatePartitionsResponse]  # type: ignore[assignment]
-    """Accepts the loss of partitions that have no replica left, and makes them available again without rows."""
-    SetReplicationFactor: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetReplicationFactorRequest, _admin_pb2.SetReplicationFactorResponse]  # type: ignore[assignment]
-    """Starts to change the replication factor of the cluster. The change is over when DescribeRing reports that every
-    member has adopted it. Repeating the call has no effect.
-    """
-
-class RingAdminServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Only the nodes of a sharded cluster have this service. Dead members are removed with GossipAdminService.Remove."""
-
-    @_abc_1.abstractmethod
-    def DescribeRing(
-        self,
-        request: _admin_pb2.DescribeRingRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.DescribeRingResponse, _abc.Awaitable[_admin_pb2.DescribeRingResponse]]:
-        """Returns this node's view of the members and partitions, and the progress of its own handoff."""
-
-    @_abc_1.abstractmethod
-    def GetEndpoints(
-        self,
-        request: _admin_pb2.GetEndpointsRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.GetEndpointsResponse, _abc.Awaitable[_admin_pb2.GetEndpointsResponse]]:
-        """Returns the replicas of a key."""
-
-    @_abc_1.abstractmethod
-    def Decommission(
-        self,
-        request: _admin_pb2.DecommissionRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_admin_pb2.HandoffUpdate], _abc.AsyncIterator[_admin_pb2.HandoffUpdate]]:
-        """Hands off all partitions and leaves the cluster. The decommission continues if the call is cancelled, and calling
-        again follows it.
-        """
-
-    @_abc_1.abstractmethod
-    def CancelDecommission(
-        self,
-        request: _admin_pb2.CancelDecommissionRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.CancelDecommissionResponse, _abc.Awaitable[_admin_pb2.CancelDecommissionResponse]]:
-        """Stops a decommission. The node takes its partitions back."""
-
-    @_abc_1.abstractmethod
-    def Cleanup(
-        self,
-        request: _admin_pb2.CleanupRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_admin_pb2.HandoffUpdate], _abc.AsyncIterator[_admin_pb2.HandoffUpdate]]:
-        """Waits until this node has handed off and dropped every partition that it does not own."""
-
-    @_abc_1.abstractmethod
-    def RecreatePartitions(
-        self,
-        request: _admin_pb2.RecreatePartitionsRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.RecreatePartitionsResponse, _abc.Awaitable[_admin_pb2.RecreatePartitionsResponse]]:
-        """Accepts the loss of partitions that have no replica left, and makes them available again without rows."""
-
-    @_abc_1.abstractmethod
-    def SetReplicationFactor(
-        self,
-        request: _admin_pb2.SetReplicationFactorRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.SetReplicationFactorResponse, _abc.Awaitable[_admin_pb2.SetReplicationFactorResponse]]:
-        """Starts to change the replication factor of the cluster. The change is over when DescribeRing reports that every
-        member has adopted it. Repeating the call has no effect.
-        """
-
-def add_RingAdminServiceServicer_to_server(servicer: RingAdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class MapAdminServiceStub:
     """Reads and writes the shared maps of one member. For each of them, the member publishes a gossip state whose key starts

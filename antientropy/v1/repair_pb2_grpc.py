@@ -99,26 +99,6 @@ class RepairPeerServiceStub(object):
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.CloseRequest.SerializeToString,
                 response_deserializer=antientropy_dot_v1_dot_repair__pb2.CloseResponse.FromString,
                 _registered_method=True)
-        self.ExchangeRoster = channel.unary_unary(
-                '/antientropy.v1.RepairPeerService/ExchangeRoster',
-                request_serializer=antientropy_dot_v1_dot_repair__pb2.ExchangeRosterRequest.SerializeToString,
-                response_deserializer=antientropy_dot_v1_dot_repair__pb2.ExchangeRosterResponse.FromString,
-                _registered_method=True)
-        self.FetchRoster = channel.unary_unary(
-                '/antientropy.v1.RepairPeerService/FetchRoster',
-                request_serializer=antientropy_dot_v1_dot_repair__pb2.FetchRosterRequest.SerializeToString,
-                response_deserializer=antientropy_dot_v1_dot_repair__pb2.FetchRosterResponse.FromString,
-                _registered_method=True)
-        self.Read = channel.unary_unary(
-                '/antientropy.v1.RepairPeerService/Read',
-                request_serializer=antientropy_dot_v1_dot_repair__pb2.ReadRequest.SerializeToString,
-                response_deserializer=antientropy_dot_v1_dot_repair__pb2.OperationResults.FromString,
-                _registered_method=True)
-        self.Write = channel.unary_unary(
-                '/antientropy.v1.RepairPeerService/Write',
-                request_serializer=antientropy_dot_v1_dot_repair__pb2.WriteRequest.SerializeToString,
-                response_deserializer=antientropy_dot_v1_dot_repair__pb2.OperationResults.FromString,
-                _registered_method=True)
 
 
 class RepairPeerServiceServicer(object):
@@ -217,34 +197,6 @@ class RepairPeerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ExchangeRoster(self, request, context):
-        """Merges the rosters of two members of a sharded cluster. Each side has saved the result before it acts on it.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def FetchRoster(self, request, context):
-        """Returns the roster without changing it. A starting node checks with it whether it may use its host ID and address.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Read(self, request, context):
-        """Reads from a member of a sharded cluster, on behalf of its clients.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Write(self, request, context):
-        """Writes to a member of a sharded cluster, and returns once the rows are durable.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_RepairPeerServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -312,26 +264,6 @@ def add_RepairPeerServiceServicer_to_server(servicer, server):
                     servicer.Close,
                     request_deserializer=antientropy_dot_v1_dot_repair__pb2.CloseRequest.FromString,
                     response_serializer=antientropy_dot_v1_dot_repair__pb2.CloseResponse.SerializeToString,
-            ),
-            'ExchangeRoster': grpc.unary_unary_rpc_method_handler(
-                    servicer.ExchangeRoster,
-                    request_deserializer=antientropy_dot_v1_dot_repair__pb2.ExchangeRosterRequest.FromString,
-                    response_serializer=antientropy_dot_v1_dot_repair__pb2.ExchangeRosterResponse.SerializeToString,
-            ),
-            'FetchRoster': grpc.unary_unary_rpc_method_handler(
-                    servicer.FetchRoster,
-                    request_deserializer=antientropy_dot_v1_dot_repair__pb2.FetchRosterRequest.FromString,
-                    response_serializer=antientropy_dot_v1_dot_repair__pb2.FetchRosterResponse.SerializeToString,
-            ),
-            'Read': grpc.unary_unary_rpc_method_handler(
-                    servicer.Read,
-                    request_deserializer=antientropy_dot_v1_dot_repair__pb2.ReadRequest.FromString,
-                    response_serializer=antientropy_dot_v1_dot_repair__pb2.OperationResults.SerializeToString,
-            ),
-            'Write': grpc.unary_unary_rpc_method_handler(
-                    servicer.Write,
-                    request_deserializer=antientropy_dot_v1_dot_repair__pb2.WriteRequest.FromString,
-                    response_serializer=antientropy_dot_v1_dot_repair__pb2.OperationResults.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -685,114 +617,6 @@ class RepairPeerService(object):
             '/antientropy.v1.RepairPeerService/Close',
             antientropy_dot_v1_dot_repair__pb2.CloseRequest.SerializeToString,
             antientropy_dot_v1_dot_repair__pb2.CloseResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ExchangeRoster(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/antientropy.v1.RepairPeerService/ExchangeRoster',
-            antientropy_dot_v1_dot_repair__pb2.ExchangeRosterRequest.SerializeToString,
-            antientropy_dot_v1_dot_repair__pb2.ExchangeRosterResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def FetchRoster(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/antientropy.v1.RepairPeerService/FetchRoster',
-            antientropy_dot_v1_dot_repair__pb2.FetchRosterRequest.SerializeToString,
-            antientropy_dot_v1_dot_repair__pb2.FetchRosterResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Read(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/antientropy.v1.RepairPeerService/Read',
-            antientropy_dot_v1_dot_repair__pb2.ReadRequest.SerializeToString,
-            antientropy_dot_v1_dot_repair__pb2.OperationResults.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Write(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/antientropy.v1.RepairPeerService/Write',
-            antientropy_dot_v1_dot_repair__pb2.WriteRequest.SerializeToString,
-            antientropy_dot_v1_dot_repair__pb2.OperationResults.FromString,
             options,
             channel_credentials,
             insecure,

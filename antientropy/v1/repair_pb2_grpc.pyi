@@ -70,14 +70,6 @@ class RepairPeerServiceStub:
     """Renews the lease of a session."""
     Close: _grpc.UnaryUnaryMultiCallable[_repair_pb2.CloseRequest, _repair_pb2.CloseResponse]
     """Releases the snapshot and the lease of a session. An unknown session is not an error."""
-    ExchangeRoster: _grpc.UnaryUnaryMultiCallable[_repair_pb2.ExchangeRosterRequest, _repair_pb2.ExchangeRosterResponse]
-    """Merges the rosters of two members of a sharded cluster. Each side has saved the result before it acts on it."""
-    FetchRoster: _grpc.UnaryUnaryMultiCallable[_repair_pb2.FetchRosterRequest, _repair_pb2.FetchRosterResponse]
-    """Returns the roster without changing it. A starting node checks with it whether it may use its host ID and address."""
-    Read: _grpc.UnaryUnaryMultiCallable[_repair_pb2.ReadRequest, _repair_pb2.OperationResults]
-    """Reads from a member of a sharded cluster, on behalf of its clients."""
-    Write: _grpc.UnaryUnaryMultiCallable[_repair_pb2.WriteRequest, _repair_pb2.OperationResults]
-    """Writes to a member of a sharded cluster, and returns once the rows are durable."""
 
 @_typing.type_check_only
 class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
@@ -112,14 +104,6 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     """Renews the lease of a session."""
     Close: _aio.UnaryUnaryMultiCallable[_repair_pb2.CloseRequest, _repair_pb2.CloseResponse]  # type: ignore[assignment]
     """Releases the snapshot and the lease of a session. An unknown session is not an error."""
-    ExchangeRoster: _aio.UnaryUnaryMultiCallable[_repair_pb2.ExchangeRosterRequest, _repair_pb2.ExchangeRosterResponse]  # type: ignore[assignment]
-    """Merges the rosters of two members of a sharded cluster. Each side has saved the result before it acts on it."""
-    FetchRoster: _aio.UnaryUnaryMultiCallable[_repair_pb2.FetchRosterRequest, _repair_pb2.FetchRosterResponse]  # type: ignore[assignment]
-    """Returns the roster without changing it. A starting node checks with it whether it may use its host ID and address."""
-    Read: _aio.UnaryUnaryMultiCallable[_repair_pb2.ReadRequest, _repair_pb2.OperationResults]  # type: ignore[assignment]
-    """Reads from a member of a sharded cluster, on behalf of its clients."""
-    Write: _aio.UnaryUnaryMultiCallable[_repair_pb2.WriteRequest, _repair_pb2.OperationResults]  # type: ignore[assignment]
-    """Writes to a member of a sharded cluster, and returns once the rows are durable."""
 
 class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -229,37 +213,5 @@ class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_repair_pb2.CloseResponse, _abc.Awaitable[_repair_pb2.CloseResponse]]:
         """Releases the snapshot and the lease of a session. An unknown session is not an error."""
-
-    @_abc_1.abstractmethod
-    def ExchangeRoster(
-        self,
-        request: _repair_pb2.ExchangeRosterRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_repair_pb2.ExchangeRosterResponse, _abc.Awaitable[_repair_pb2.ExchangeRosterResponse]]:
-        """Merges the rosters of two members of a sharded cluster. Each side has saved the result before it acts on it."""
-
-    @_abc_1.abstractmethod
-    def FetchRoster(
-        self,
-        request: _repair_pb2.FetchRosterRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_repair_pb2.FetchRosterResponse, _abc.Awaitable[_repair_pb2.FetchRosterResponse]]:
-        """Returns the roster without changing it. A starting node checks with it whether it may use its host ID and address."""
-
-    @_abc_1.abstractmethod
-    def Read(
-        self,
-        request: _repair_pb2.ReadRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_repair_pb2.OperationResults, _abc.Awaitable[_repair_pb2.OperationResults]]:
-        """Reads from a member of a sharded cluster, on behalf of its clients."""
-
-    @_abc_1.abstractmethod
-    def Write(
-        self,
-        request: _repair_pb2.WriteRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_repair_pb2.OperationResults, _abc.Awaitable[_repair_pb2.OperationResults]]:
-        """Writes to a member of a sharded cluster, and returns once the rows are durable."""
 
 def add_RepairPeerServiceServicer_to_server(servicer: RepairPeerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

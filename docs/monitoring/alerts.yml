@@ -54,14 +54,14 @@ groups:
   - name: sharding
     rules:
       - alert: HandoffIsBlocked
-        expr: antientropy_handoff_blocked > 0
+        expr: kvstore_handoff_blocked > 0
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "The handoff of {{ $labels.instance }} cannot finish"
           description: "Run nodetool netstats on that node to see what it is waiting for."
       - alert: PartitionsAreLost
-        expr: max(antientropy_partitions_lost) > 0
+        expr: max(kvstore_partitions_lost) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -77,7 +77,7 @@ groups:
           summary: "{{ $value }} ranges of {{ $labels.instance }} were not repaired in time"
           description: "Run nodetool repair_admin schedule to see why. Tombstones are kept until the ranges are repaired."
       - alert: DiskWritesFail
-        expr: increase(antientropy_commit_failures_total[5m]) > 0
+        expr: increase(kvstore_commit_failures_total[5m]) > 0
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot write rows to disk"

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from antientropy.limits import REPLICATION_FACTOR_MAX, SCRUB_PERIOD_SECONDS
+from antientropy.limits import SCRUB_PERIOD_SECONDS
 from gossiper.core.model.endpoints import canonical_endpoint, is_port
 from gossiper_tools.kvstore.limits import (
     MAP_BYTES_DEFAULT,
@@ -22,9 +22,10 @@ from gossiper_tools.kvstore.limits import (
     REPAIR_BYTES_PER_SECOND,
     REPAIR_PERIOD_SECONDS,
     REPAIR_PERIOD_SECONDS_MIN,
+    REPLICATION_FACTOR_MAX,
     SCRUB_PERIOD_SECONDS_MIN,
 )
-from peerkit.settings import SettingsError, build, read_toml
+from peerkit.settings import SettingsError, build, find_type_errors, read_toml
 from peerkit.tls.settings import copy_security_settings
 
 if TYPE_CHECKING:
@@ -174,8 +175,10 @@ class KvStoreConfig:
 
     def __post_init__(self) -> None:
         """Validate the settings and report all errors together."""
-        errors = self._find_errors()
-        if errors:
+        if errors := find_type_errors(self):
+            raise SettingsError(errors)
+        object.__setattr__(self, "data_dir", Path(self.data_dir))
+        if errors := self._find_errors():
             raise SettingsError(errors)
 
     def _find_errors(self) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import ClassVar, Final
 
 #: The trailing metadata key that carries the reason code of a failed call.
@@ -16,7 +17,7 @@ class KvStoreError(Exception):
         reason: The reason code of a failed request.
 
     Attributes:
-        reason: The value of an :class:`antientropy.errors.Reason`, such as ``"not_enough_replicas"``, if the request
+        reason: The value of a :class:`Reason`, such as ``"not_enough_replicas"``, if the request
             was rejected or failed on the node. It is empty for any other error.
     """
 
@@ -46,3 +47,49 @@ class UnreachableError(KvStoreError):
     """The node did not respond. A write may still take effect."""
 
     exit_status = 5
+
+
+class ClusterError(KvStoreError):
+    """A node cannot start, or an operation on its cluster is unsafe or did not finish."""
+
+
+class RemovedError(ClusterError):
+    """A node cannot start because it was decommissioned, removed or replaced. Retrying does not help."""
+
+
+class Reason(StrEnum):
+    """The cause of a :class:`RequestError`."""
+
+    INVALID_REQUEST = "invalid_request"
+    """The request is malformed or exceeds a limit. It had no effect."""
+    NOT_ENOUGH_REPLICAS = "not_enough_replicas"
+    """Too few replicas of a key are alive, so nothing was sent for that key."""
+    INCOMPLETE = "incomplete"
+    """Too few replicas of a key have all of their rows, so nothing was sent for that key."""
+    REPLICA_FAILURE = "replica_failure"
+    """Too many replicas failed."""
+    WRITE_TIMEOUT = "write_timeout"
+    """A quorum did not acknowledge the write in time."""
+    READ_TIMEOUT = "read_timeout"
+    """A quorum did not respond to the read in time."""
+    STORAGE = "storage"
+    """The stores of too many replicas failed, for example because their disks are full."""
+    OVERLOADED = "overloaded"
+    """A queue is full. Try again later."""
+    TOO_OLD = "too_old"
+    """A repair raised the write fence while the write was in flight. Try again."""
+    STOPPING = "stopping"
+    """The node is not running, or no longer belongs to the cluster. Use another node."""
+
+
+class RequestError(KvStoreError):
+    """A read or a write failed on the node that coordinates it. A failed write may still take effect."""
+
+    reason: Reason
+
+    def __init__(self, reason: Reason, message: str) -> None:
+        super().__init__(message, reason)
+        self.args = (reason, message)  # Each request of a batch gets a copy, which is built from these.
+
+    def __str__(self) -> str:
+        return str(self.args[1])

@@ -14,9 +14,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any, Final
 
-from antientropy.limits import KEY_BYTES_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX
+from antientropy.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from gossiper_tools.kvstore.client import KeyValue, KeyValueClient, Mutation
 from gossiper_tools.kvstore.errors import InputError, KvStoreError
+from gossiper_tools.kvstore.limits import REQUEST_BYTES_MAX
 
 #: The maximum length of an input line: the largest key and value with every byte escaped, plus the field names.
 _LINE_BYTES_MAX: Final = (VALUE_BYTES_MAX + KEY_BYTES_MAX) * 6 + 4096

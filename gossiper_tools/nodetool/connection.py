@@ -13,9 +13,11 @@ from typing import Any, Final, NoReturn, Protocol, Self, TypeVar
 import grpc
 
 from antientropy.v1 import admin_pb2 as repair_pb2
-from antientropy.v1.admin_pb2_grpc import MapAdminServiceStub, RepairAdminServiceStub, RingAdminServiceStub
+from antientropy.v1.admin_pb2_grpc import MapAdminServiceStub, RepairAdminServiceStub
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1.admin_pb2_grpc import GossipAdminServiceStub
+from gossiper_tools.kvstore.v1 import admin_pb2 as ring_pb2
+from gossiper_tools.kvstore.v1.admin_pb2_grpc import RingAdminServiceStub
 from gossiper_tools.nodetool.errors import (
     ExitStatus,
     NodetoolError,
@@ -115,11 +117,11 @@ class NodeClient:
         """Call a ``MapAdminService`` method, which only the members with a shared map have."""
         return self._call(MapAdminServiceStub(self._channel), "shared maps", method, 0.0, fields)
 
-    def describe_ring(self, keyspace: str = "") -> repair_pb2.DescribeRingResponse | None:
+    def describe_ring(self, keyspace: str = "") -> ring_pb2.DescribeRingResponse | None:
         """Return the node's view of the partitions, or None if its cluster is not sharded."""
         try:
             return self._ring.DescribeRing(
-                repair_pb2.DescribeRingRequest(keyspace=keyspace), timeout=self.timeout_seconds
+                ring_pb2.DescribeRingRequest(keyspace=keyspace), timeout=self.timeout_seconds
             )
         except grpc.RpcError as error:
             if isinstance(error, grpc.Call) and error.code() is grpc.StatusCode.UNIMPLEMENTED:
@@ -128,7 +130,7 @@ class NodeClient:
 
     def follow_handoff(
         self, method: str, timeout_seconds: float, **fields: Any
-    ) -> Generator[repair_pb2.HandoffUpdate, None, None]:
+    ) -> Generator[ring_pb2.HandoffUpdate, None, None]:
         """Call ``Decommission`` or ``Cleanup``.
 
         Yields:

@@ -27,7 +27,13 @@ from gossiper_tools.progress import format_percent
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
-    from antientropy.v1.admin_pb2 import DescribeRingResponse, Handoff, Partition, PartitionReplica, RingMember
+    from gossiper_tools.kvstore.v1.admin_pb2 import (
+        DescribeRingResponse,
+        Handoff,
+        Partition,
+        PartitionReplica,
+        RingMember,
+    )
 
 #: The number of runs of consecutive partitions that a message lists.
 _LISTED_RUNS_MAX: Final = 8

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from antientropy.limits import REPLICATION_FACTOR_MAX
 from gossiper_tools.nodetool.errors import (
     ExitStatus,
     InterruptedCommandError,
@@ -32,10 +31,12 @@ from peerkit.cli import seconds
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
-    from antientropy.v1.admin_pb2 import Handoff, HandoffUpdate
+    from gossiper_tools.kvstore.v1.admin_pb2 import Handoff, HandoffUpdate
     from gossiper_tools.nodetool.connection import NodeClient
 
 HANDOFF_TIMEOUT_SECONDS_DEFAULT: Final = 24 * 3600.0
+#: The limit of kvstore, of which nodetool imports only the generated stubs.
+REPLICATION_FACTOR_MAX: Final = 32
 #: The time for which a node waits for its peers to confirm its departure.
 _CONFIRMATION_SECONDS: Final = 10.0
 #: The time that a node may need for an operation that exchanges rosters twice, in addition to ``--timeout``.
@@ -258,7 +259,7 @@ def setreplicationfactor(options: Options, *, factor: int, handoff_timeout_secon
 
 def _wait_until_readable(node: NodeClient) -> None:
     """Wait until every partition has a majority of complete replicas, or fail with what prevents that."""
-    from antientropy.v1.admin_pb2 import PARTITION_STATE_COMPLETE  # noqa: PLC0415 - keeps --help fast
+    from gossiper_tools.kvstore.v1.admin_pb2 import PARTITION_STATE_COMPLETE  # noqa: PLC0415 - keeps --help fast
 
     last_count, deadline = 0, 0.0
     while True:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import re
 import ssl
 import time
 import traceback
@@ -31,10 +30,11 @@ from peerkit.tls.identity import NODE, OPERATOR
 
 GOSSIP_ADMIN: Final = "gossiper.v1.GossipAdminService"
 REPAIR_ADMIN: Final = "antientropy.v1.RepairAdminService"
-RING_ADMIN: Final = "antientropy.v1.RingAdminService"
-#: The services that ``nodetool`` uses, and the roles that may call them on any server. The package is part of the
-#: pattern, so that operators gain no access to an application's service with a similar name.
-_ADMIN_SERVICE_PATTERN: Final = re.compile(r"/(gossiper|antientropy)\.v1\.[A-Za-z]+AdminService")
+MAP_ADMIN: Final = "antientropy.v1.MapAdminService"
+RING_ADMIN: Final = "kvstore.v1.RingAdminService"
+#: The services that ``nodetool`` uses, and the roles that may call them on any server. They are listed by their full
+#: names, so that operators gain no access to an application's service with a similar name.
+_ADMIN_SERVICES: Final = frozenset({GOSSIP_ADMIN, REPAIR_ADMIN, MAP_ADMIN, RING_ADMIN})
 _ADMIN_ROLES: Final = (NODE, OPERATOR)
 #: The maximum number of cached handlers. A lazy service accepts any method name, so a caller could fill the memory.
 _METHOD_CACHE_SIZE: Final = 256
@@ -293,7 +293,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         return self._make_handler(service, method, handle_call)
 
     def _make_handler(self, service: str, method: Any, behavior: _Behavior) -> Any:
-        authorizer = self._admin_authorizer if _ADMIN_SERVICE_PATTERN.fullmatch(service) else self._authorizer
+        authorizer = self._admin_authorizer if service.removeprefix("/") in _ADMIN_SERVICES else self._authorizer
         if authorizer is not None:
             behavior = authorizer.wrap(behavior)
         # gRPC would read a unary request before the caller is admitted, and would not report an empty call.

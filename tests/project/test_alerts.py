@@ -25,10 +25,10 @@ CASES = [
     ("GenerationNotWritten", "gossiper_generations_not_persisted_total", ONE, RISING),
     ("InternalError", "gossiper_internal_errors_total", ONE, RISING),
     ("GossiperJobOverdue", 'gossiper_job_overdue_seconds{role="report"}', "70x120", "0+60x120"),
-    ("HandoffIsBlocked", "antientropy_handoff_blocked", ZERO, ONE),
-    ("PartitionsAreLost", "antientropy_partitions_lost", ZERO, ONE),
+    ("HandoffIsBlocked", "kvstore_handoff_blocked", ZERO, ONE),
+    ("PartitionsAreLost", "kvstore_partitions_lost", ZERO, ONE),
     ("RepairIsLate", "antientropy_ranges_stalled", ZERO, ONE),
-    ("DiskWritesFail", "antientropy_commit_failures_total", ONE, RISING),
+    ("DiskWritesFail", "kvstore_commit_failures_total", ONE, RISING),
 ]
 
 

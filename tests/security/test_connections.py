@@ -39,7 +39,7 @@ from tls_peers import (
 
 import antientropy
 from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService, Row
-from antientropy.repair.rpc.transport import METHODS
+from antientropy.repair.rpc.transport import REPAIR_SERVICE
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.errors import CONNECTION_REFUSED, TransportError
 from peerkit.logs import LogLimiter
@@ -290,8 +290,8 @@ async def test_repair_service_with_tls_rejects_plaintext_on_any_server(world: Wo
     world.stack.push_async_callback(service.stop)
     service.register(server)
     await world.start(server)
-    for method in METHODS.values():
-        assert "UNAUTHENTICATED" in await ping_as(None, endpoint, method.path)
+    for method in REPAIR_SERVICE.methods:
+        assert "UNAUTHENTICATED" in await ping_as(None, endpoint, REPAIR_SERVICE.get_path(method))
     with pytest.raises(antientropy.ConfigError, match="plaintext"):
         await service.start()
 

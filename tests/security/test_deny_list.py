@@ -36,12 +36,13 @@ from tls_peers import (
 )
 
 from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService
-from antientropy.repair.rpc.transport import METHODS, CallError, GrpcPeerTransport
+from antientropy.repair.rpc.transport import REPAIR_SERVICE, CallError, GrpcPeerTransport
 from antientropy.v1 import repair_pb2
 from gossiper import AsyncGossiper, ConfigError, GossipConfig
 from gossiper.cli.main import main as gossiper_main
 from gossiper.errors import TransportError
 from gossiper_tools.kvstore import AsyncKeyValueClient
+from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.rpc.channels import ListenError, listen, new_server
@@ -354,10 +355,10 @@ async def test_idle_repair_server_ends_the_stream_of_a_denied_node(tmp_path: Pat
         await world.start(server)
         await stack.enter_async_context(service)
         channel: Any = await stack.enter_async_context(open_raw_channel(endpoint, world.make_tls()))
-        upload = channel.stream_unary(METHODS["Push"].path)(timeout=DEADLINE_SECONDS)
+        upload = channel.stream_unary(REPAIR_SERVICE.get_path("Push"))(timeout=DEADLINE_SECONDS)
         await upload.wait_for_connection()
         # The server handles the calls of one connection in order, so it has admitted the upload after this one.
-        await channel.unary_unary(METHODS["Close"].path)(b"", timeout=DEADLINE_SECONDS).code()
+        await channel.unary_unary(REPAIR_SERVICE.get_path("Close"))(b"", timeout=DEADLINE_SECONDS).code()
         assert not upload.done()
         write_deny_list(directory, CALLER_URI)
         assert await upload.code() is grpc.StatusCode.PERMISSION_DENIED
@@ -373,8 +374,8 @@ async def test_every_port_rejects_a_denied_holder_on_an_open_connection_and_afte
     denied, others = ({role: world.issue(f"spiffe://shop/{role}/{name}") for role in roles} for name in ("eve", "bob"))
     calls = [
         ("node", "peers", "/gossiper.v1.GossipService/Echo"),
-        ("node", "peers", METHODS["Close"].path),
-        ("node", "peers", METHODS["Write"].path),
+        ("node", "peers", REPAIR_SERVICE.get_path("Close")),
+        ("node", "peers", CLUSTER_SERVICE.get_path("Write")),
         ("client", "clients", "/kvstore.v1.KeyValueService/DescribeNode"),
         ("operator", "clients", HEALTH_CHECK),
         ("operator", "peers", "/gossiper.v1.GossipAdminService/GetNodeInfo"),

@@ -14,6 +14,7 @@ from antientropy.errors import AntiEntropyError
 from gossiper import AsyncGossiper, DeliveryError, GossipConfig, GossipError
 from gossiper.testing import VirtualClock
 from gossiper.transport.memory import MemoryTransport
+from gossiper_tools.kvstore.errors import KvStoreError
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import KilledError, Process
 
@@ -120,7 +121,7 @@ class Machine:
 
             try:
                 self.node = await process.run(start())
-            except (AntiEntropyError, GossipError, KilledError) as error:
+            except (AntiEntropyError, GossipError, KvStoreError, KilledError) as error:
                 self.network.kill(self.endpoint)
                 await process.cancel_tasks()
                 return error

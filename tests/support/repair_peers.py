@@ -28,7 +28,7 @@ from antientropy.repair.participant.sessions import new_session_id
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import PeerClient, ThrottleFunction
 from antientropy.repair.rpc.memory import MemoryPeerTransport, serve
-from antientropy.repair.rpc.transport import METHODS, MethodKind
+from antientropy.repair.rpc.transport import REPAIR_SERVICE, MethodKind
 from antientropy.replica.indexed import Replica
 from antientropy.stores.memory import MemoryRowStore
 from antientropy.v1 import repair_pb2 as pb
@@ -217,7 +217,7 @@ async def wait_until(condition: Callable[[], bool]) -> None:
 async def send_raw_request(peers: PeerNetwork, node: Node, method: str, request: Message) -> Any:
     """Send a request without a `PeerClient` and return the response, or the last message of a response stream."""
     connection = MemoryPeerTransport(peers.network, "127.0.0.1:6666").connect(node.endpoint)
-    if METHODS[method].kind is MethodKind.UNARY:
+    if REPAIR_SERVICE.methods[method].kind is MethodKind.UNARY:
         return await connection.unary(method, request, 5)
     return [response async for response in connection.response_stream(method, request, 5, 5)][-1]
 

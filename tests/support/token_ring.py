@@ -1,4 +1,4 @@
-"""A cluster whose application places rows itself, on a ring of free tokens, with its own ``Membership``."""
+"""Repair services on a ring whose ranges change hands, as partitions do in kvstore, but without any of its code."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from antientropy import (
     RepairService,
     RepairState,
     RepairUpdate,
-    ReplicatedRange,
     Row,
     TokenRange,
     limits,
@@ -27,6 +26,7 @@ from antientropy import (
 )
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.repair.coordinator.coordinator import RepairedCallback
+from antientropy.repair.membership import ReplicatedRange, SelectedRange, select_ranges
 from antientropy.repair.rpc.memory import MemoryPeerTransport, serve
 from peerkit.rpc.fake_network import MemoryNetwork
 
@@ -35,6 +35,8 @@ CONFIG = RepairConfig(
     version_time=lambda version: version / 1e6,
     purge_interval_seconds=3_600.0,  # The tests purge explicitly.
 )
+BUCKET_END_BITS = 2**56 - 1
+"""The bits that move a token to the end of its bucket."""
 
 
 def make_keys(first: int, stop: int) -> list[bytes]:
@@ -84,7 +86,7 @@ class TokenRing:
     `owners` is where the rows belong. `parts` is what the memberships report, which includes previous replicas.
     """
 
-    def __init__(self, tokens_per_node: int, *, keeps_previous_replicas: bool, cuts_buckets: bool) -> None:
+    def __init__(self, tokens_per_node: int, *, keeps_previous_replicas: bool) -> None:
         self.network, self.clock = MemoryNetwork(), Clock()
         self.tokens: dict[str, list[int]] = {}
         self.stores: dict[str, MemoryRowStore] = {}
@@ -94,8 +96,6 @@ class TokenRing:
         self.parts: list[ReplicatedRange] = []
         self.written: dict[bytes, Row] = {}
         self._tokens_per_node = tokens_per_node
-        self._low_bits = 0 if cuts_buckets else 2**56 - 1
-        """The bits that move each token to the end of its bucket."""
         self._keeps_previous_replicas = keeps_previous_replicas
 
     # --- topology ---
@@ -104,7 +104,7 @@ class TokenRing:
         endpoints = [f"n{len(self.stores) + number}:1" for number in range(count)]
         for endpoint in endpoints:
             self.tokens[endpoint] = [
-                token_of(f"{endpoint}/{n}".encode()) | self._low_bits for n in range(self._tokens_per_node)
+                token_of(f"{endpoint}/{n}".encode()) | BUCKET_END_BITS for n in range(self._tokens_per_node)
             ]
             self.stores[endpoint] = MemoryRowStore()
             self.views[endpoint] = View(endpoint, lambda peer: peer in self.services)
@@ -196,16 +196,28 @@ class TokenRing:
             self.stores[endpoint].apply(rows[endpoint])
         self.clock.offset_seconds += 1
 
-    async def repair(
-        self, endpoint: str, options: RepairOptions | None = None, on_repaired: RepairedCallback | None = None
-    ) -> RepairUpdate:
-        return [update async for update in self.services[endpoint].repair("kv", options, on_repaired=on_repaired)][-1]
+    async def repair(self, endpoint: str, options: RepairOptions | None = None) -> RepairUpdate:
+        return [update async for update in self.services[endpoint].repair("kv", options)][-1]
 
-    async def run_round(self, on_repaired: RepairedCallback | None = None) -> list[str]:
+    async def synchronize(self, endpoint: str, on_synced: RepairedCallback, *, primary_only: bool) -> RepairUpdate:
+        """Repair, and pass the ranges that are then in sync on all of their replicas to `on_synced`."""
+
+        async def report(ranges: Sequence[SelectedRange]) -> None:
+            await on_synced([part for part in ranges if len(part.peers) == len(part.replicas) - 1])
+
+        ranges = select_ranges("kv", RepairOptions(primary_only=primary_only), self.views[endpoint])
+        return [update async for update in self.services[endpoint].synchronize("kv", ranges, report)][-1]
+
+    async def run_round(self, *, hands_off: bool = False) -> list[str]:
         """Let two hours pass, repair all primary ranges, purge, and return the outcomes that are not complete."""
+
+        async def release(ranges: Sequence[SelectedRange]) -> None:
+            for part in ranges if hands_off else ():
+                await self.release(part.token_range, part.replicas)
+
         self.clock.offset_seconds += 7_200
-        options = RepairOptions(primary_only=True)
-        outcomes = [await self.repair(one, options, on_repaired) for one in self.tokens if one in self.services]
+        endpoints = [endpoint for endpoint in self.tokens if endpoint in self.services]
+        outcomes = [await self.synchronize(endpoint, release, primary_only=True) for endpoint in endpoints]
         await self.purge()
         return [outcome.message for outcome in outcomes if outcome.state is not RepairState.COMPLETED]
 
@@ -233,10 +245,10 @@ class TokenRing:
 
 @asynccontextmanager
 async def token_ring(
-    node_count: int, tokens_per_node: int, *, keeps_previous_replicas: bool = True, cuts_buckets: bool = False
+    node_count: int, tokens_per_node: int, *, keeps_previous_replicas: bool = True
 ) -> AsyncIterator[TokenRing]:
     """Run a ring with three replicas of each range on the in-memory network."""
-    ring = TokenRing(tokens_per_node, keeps_previous_replicas=keeps_previous_replicas, cuts_buckets=cuts_buckets)
+    ring = TokenRing(tokens_per_node, keeps_previous_replicas=keeps_previous_replicas)
     try:
         with patch.object(limits, "IN_FLIGHT_SECONDS", 0.0):
             await ring.add(node_count)

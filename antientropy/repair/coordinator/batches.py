@@ -31,6 +31,7 @@ _OBJECTIONS: Final = {
     pb.ValidateResponse.OUTCOME_NOT_HELD: f"does not hold these tokens: {_RING_CHANGE_ADVICE}",
     pb.ValidateResponse.OUTCOME_DISPUTED: f"sees different replicas for these tokens: {_RING_CHANGE_ADVICE}",
 }
+_OUTCOMES: Final = {pb.ValidateResponse.OUTCOME_EQUAL, pb.ValidateResponse.OUTCOME_UNEQUAL, *_OBJECTIONS}
 
 
 @dataclass(slots=True, eq=False)
@@ -136,8 +137,8 @@ class BatchClient:
         """
         if len(response.ranges) != len(results):
             raise PeerMessageError(f"expected a result for each of {len(results)} ranges, got {len(response.ranges)}")
-        if any(entry.outcome not in pb.ValidateResponse.Outcome.values() for entry in response.ranges):
-            raise PeerMessageError("the outcome of a range is unknown")
+        if any(entry.outcome not in _OUTCOMES for entry in response.ranges):
+            raise PeerMessageError("the outcome of a range is missing or unknown")
         versions = [codec.decode_version(entry.confirmed_version) for entry in response.ranges]
         span = TokenRange(results[0].selection.token_range.first, results[-1].selection.token_range.last)
         watermarks = codec.decode_watermarks(response.watermarks, overlapping_buckets(span))

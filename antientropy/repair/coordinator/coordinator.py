@@ -59,9 +59,7 @@ _BACKOFF_SECONDS_MAX: Final = 8.0
 #: How long a shared session waits for another repair. That usually ends sooner, or else holds only some of the ranges.
 _SHARED_WAIT_SECONDS: Final = 5.0
 _PEER_DOWN_REASON: Final = "is down and was not repaired; start it and run the repair again"
-_UNKNOWN_REPLICAS_NOTE: Final = (
-    "any replicas that have been down since this node started are unknown to it and were not repaired"
-)
+_LOST_REPLICAS_NOTE: Final = "some tokens have lost replicas, so the others may all lack rows"
 
 
 class _RingChanged(Exception):  # noqa: N818 - it becomes a fault in the report, and never reaches the caller
@@ -512,7 +510,7 @@ class RepairCoordinator:
             )
         notes = [f"skipped because down: {', '.join(self._down_peers)}"] if self._down_peers else []
         if not all(selection.is_complete for selection in context.ranges):
-            notes.append(_UNKNOWN_REPLICAS_NOTE)
+            notes.append(_LOST_REPLICAS_NOTE)
         if count := sum(len(selection.replicas) > 1 and not selection.peers for selection in context.ranges):
             notes.append(f"{count} of {len(context.ranges)} ranges were not compared, as no other replica was selected")
         self._notes = list(notes)

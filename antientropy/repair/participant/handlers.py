@@ -21,12 +21,12 @@ any part of it is applied.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing
 from functools import partial
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 import grpc
 from google.protobuf.message import Message
@@ -38,7 +38,7 @@ from antientropy.core.diff.messages import LocateRequest
 from antientropy.core.rows import Row, RowSums
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import TokenRange, TokenSet
-from antientropy.errors import PeerError, PeerMessageError, StoreClosedError, StoreError, StoreFullError
+from antientropy.errors import PeerError, PeerMessageError
 from antientropy.limits import TOKENS_PER_REQUEST_MAX
 from antientropy.repair.history import RepairedRange, build_history_response
 from antientropy.repair.membership import Membership
@@ -52,8 +52,8 @@ from antientropy.repair.participant.sessions import (
     ParticipantSession,
     SessionRegistry,
     make_session_lost_error,
-    make_shutdown_error,
 )
+from antientropy.repair.participant.statuses import ErrorTranslator
 from antientropy.repair.participant.validation import Validator
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import PeerClient, ThrottleFunction
@@ -63,7 +63,6 @@ from antientropy.replica.indexed import Replica, ReplicaSnapshot
 from antientropy.replica.row_io import read_rows
 from antientropy.replica.watermarks import WatermarkStore
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.logs import LogLimiter, get_logger
 
 #: The interval between progress reports during a Send. They also show the coordinator that this node is alive.
 _PROGRESS_INTERVAL_SECONDS: Final = 1.0
@@ -228,9 +227,6 @@ def _handle_locate(body: bytes, snapshot: ReplicaSnapshot) -> bytes:
     return locator.handle_request(request, snapshot).encode(request)
 
 
-logger = get_logger(__name__)
-
-
 class PeerService:
     """The :class:`~antientropy.repair.rpc.transport.PeerHandler` that serves the replicas of a node to its peers.
 
@@ -282,9 +278,7 @@ class PeerService:
         self.stream_progress: Final = StreamProgress()
         self._row_handlers = RowHandlers(self._registry, self.stream_progress)
         self._copy_source = CopySource(self._registry, self.stream_progress)
-        self._log_limiter = LogLimiter()
-        self.cluster_handlers: dict[str, Callable[[Any], Awaitable[Message]]] = {}
-        """The handlers of the unary methods that only the members of a sharded cluster serve, by method name."""
+        self._errors = ErrorTranslator("repair", lambda: self._registry.is_stopped)
 
     @property
     def session_count(self) -> int:
@@ -341,9 +335,7 @@ class PeerService:
         if isinstance(request, pb.HeartbeatRequest) and request.session in closed_sessions:
             # A heartbeat often crosses the request that closes its session, which is not worth a warning.
             self._registry.get(request.session)
-        with self._translate_errors(caller):
-            if method in self.cluster_handlers:
-                return await self.cluster_handlers[method](request)
+        with self._errors.translate(caller):
             match request:
                 case pb.ScanRequest():
                     return await self.scanner.handle(request)
@@ -369,7 +361,7 @@ class PeerService:
 
     async def response_stream(self, method: str, request: Message, caller: str) -> AsyncGenerator[Message, None]:
         """Dispatch a request to its handler and yield the stream of responses."""
-        with self._translate_errors(caller):
+        with self._errors.translate(caller):
             stream: AsyncGenerator[Message, None]
             match request:
                 case pb.LocateRequest():
@@ -388,41 +380,7 @@ class PeerService:
 
     async def request_stream(self, method: str, requests: AsyncIterator[Message], caller: str) -> Message:
         """Dispatch a stream of Push requests to its handler and return the response."""
-        with self._translate_errors(caller):
+        with self._errors.translate(caller):
             if method != "Push":
                 raise CallError(grpc.StatusCode.UNIMPLEMENTED, f"method {method} is not implemented")
             return await self._row_handlers.push(requests)
-
-    @contextmanager
-    def _translate_errors(self, caller: str) -> Iterator[None]:
-        """Log the errors of a handler and translate them into gRPC statuses. Reject all calls after shutdown."""
-        try:
-            if self._registry.is_stopped:
-                raise make_shutdown_error()
-            yield
-        except CallError as error:
-            self._log_rejection(caller, error)
-            raise
-        except PeerMessageError as error:
-            raise self._log_rejection(caller, CallError(grpc.StatusCode.INVALID_ARGUMENT, str(error))) from error
-        except StoreClosedError as error:
-            raise self._log_rejection(caller, make_session_lost_error()) from error
-        except StoreFullError as error:
-            raise self._log_rejection(caller, CallError(grpc.StatusCode.RESOURCE_EXHAUSTED, str(error))) from error
-        except StoreError as error:
-            raise self._log_rejection(caller, CallError(grpc.StatusCode.FAILED_PRECONDITION, str(error))) from error
-
-    def _log_rejection(self, caller: str, error: CallError) -> CallError:
-        if error.code is grpc.StatusCode.UNAVAILABLE:
-            return error  # This node is starting or stopping, which is no fault.
-        # A faulty peer repeats its error with varying names and numbers, so rate-limit by status and not by message.
-        suppressed_count = self._log_limiter.acquire((caller.rpartition(":")[0] or caller, error.code))
-        if suppressed_count is not None:
-            logger.warning(
-                "rejected a repair call from %s: %s: %s (suppressed=%d)",
-                caller,
-                error.code.name,
-                error.detail,
-                suppressed_count,
-            )
-        return error

@@ -5,41 +5,40 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager
-from typing import Final
+from typing import Final, cast
 
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from antientropy.repair.rpc.transport import METHODS, CallError, MethodKind, PeerHandler
+from antientropy.repair.rpc.transport import REPAIR_SERVICE, CallError, MethodKind, PeerHandler, Service, UnaryHandler
 from peerkit.rpc.fake_network import MemoryNetwork
 
-#: The name under which the repair service is registered on the in-memory network.
-SERVICE_NAME: Final = "repair"
 #: The maximum size of a received message, which matches gRPC's default.
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 
-def serve(network: MemoryNetwork, endpoint: str, handler: PeerHandler) -> None:
-    """Register ``handler`` to handle the repair calls that other replicas send to ``endpoint``."""
+def serve(network: MemoryNetwork, endpoint: str, handler: UnaryHandler, service: Service = REPAIR_SERVICE) -> None:
+    """Serve ``service`` at ``endpoint``. Streams need a :class:`~antientropy.repair.rpc.transport.PeerHandler`."""
+    methods, streams = service.methods, cast("PeerHandler", handler)
 
     async def handle_call(method: str, data: bytes, source: str) -> bytes:
         with _translate_errors():
-            response = await handler.unary(method, _parse_message(METHODS[method].request_type, data), source)
+            response = await handler.unary(method, _parse_message(methods[method].request_type, data), source)
         return response.SerializeToString()
 
     async def handle_stream(
         method: str, requests: AsyncGenerator[bytes, None], source: str
     ) -> AsyncGenerator[bytes, None]:
         with _translate_errors():
-            async with aclosing(_parse_stream(METHODS[method].request_type, requests)) as messages:
-                if METHODS[method].kind is MethodKind.REQUEST_STREAM:
-                    yield (await handler.request_stream(method, messages, source)).SerializeToString()
+            async with aclosing(_parse_stream(methods[method].request_type, requests)) as messages:
+                if methods[method].kind is MethodKind.REQUEST_STREAM:
+                    yield (await streams.request_stream(method, messages, source)).SerializeToString()
                     return
-                async with aclosing(handler.response_stream(method, await anext(messages), source)) as responses:
+                async with aclosing(streams.response_stream(method, await anext(messages), source)) as responses:
                     async for response in responses:
                         yield response.SerializeToString()
 
-    network.serve(endpoint, SERVICE_NAME, handle_call, handle_stream)
+    network.serve(endpoint, service.name, handle_call, handle_stream)
 
 
 class MemoryPeerTransport:
@@ -54,9 +53,9 @@ class MemoryPeerTransport:
         self._network = network
         self._source = source
 
-    def connect(self, endpoint: str) -> MemoryConnection:
-        """Return a connection to the peer at ``endpoint``."""
-        return MemoryConnection(self._network, self._source, endpoint)
+    def connect(self, endpoint: str, service: Service = REPAIR_SERVICE) -> MemoryConnection:
+        """Return a connection to ``service`` at ``endpoint``."""
+        return MemoryConnection(self._network, self._source, endpoint, service)
 
     async def close(self) -> None:
         """Do nothing, because this transport holds no resources."""
@@ -65,17 +64,18 @@ class MemoryPeerTransport:
 class MemoryConnection:
     """A :class:`~antientropy.repair.rpc.transport.PeerConnection` that uses the in-memory network."""
 
-    def __init__(self, network: MemoryNetwork, source: str, endpoint: str) -> None:
+    def __init__(self, network: MemoryNetwork, source: str, endpoint: str, service: Service) -> None:
         self._network = network
         self._source = source
         self._endpoint = endpoint
+        self._service = service
 
     async def unary(self, method: str, request: Message, timeout_seconds: float) -> Message:
         """Send one request and return the response."""
         data = request.SerializeToString()
         async with _enforce_deadline(timeout_seconds):
-            response = await self._network.call(self._source, self._endpoint, SERVICE_NAME, method, data)
-        return _parse_message(METHODS[method].response_type, response)
+            response = await self._network.call(self._source, self._endpoint, self._service.name, method, data)
+        return _parse_message(self._service.methods[method].response_type, response)
 
     async def response_stream(
         self, method: str, request: Message, timeout_seconds: float, message_timeout_seconds: float
@@ -93,7 +93,7 @@ class MemoryConnection:
                     response = await anext(responses, None)
                 if response is None:
                     return
-                yield _parse_message(METHODS[method].response_type, response)
+                yield _parse_message(self._service.methods[method].response_type, response)
 
     async def request_stream(
         self, method: str, requests: AsyncIterable[Message], timeout_seconds: float, message_timeout_seconds: float
@@ -112,10 +112,10 @@ class MemoryConnection:
             aclosing(self._stream(method, encode_requests())) as responses,
         ):
             response = await anext(responses)
-        return _parse_message(METHODS[method].response_type, response)
+        return _parse_message(self._service.methods[method].response_type, response)
 
     def _stream(self, method: str, requests: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
-        return self._network.stream(self._source, self._endpoint, SERVICE_NAME, method, requests)
+        return self._network.stream(self._source, self._endpoint, self._service.name, method, requests)
 
 
 def _parse_message(message_type: type[Message], data: bytes) -> Message:

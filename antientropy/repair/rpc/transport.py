@@ -1,8 +1,9 @@
 """The transport interface for calls between replicas, and its gRPC implementation.
 
-A transport carries the messages of ``repair.proto`` and the status of each call. It has no knowledge of sessions. The
-client uses one :class:`PeerConnection` per endpoint and calls methods by name, with a deadline. The server implements
-:class:`PeerHandler`.
+A transport carries the messages of a service and the status of each call. It has no knowledge of sessions. The client
+uses one :class:`PeerConnection` per endpoint and calls methods by name, with a deadline. The server implements
+:class:`PeerHandler`. The service is that of ``repair.proto``, unless a program that embeds repair passes the
+:class:`Service` of its own calls, which then share the channels.
 
 Streams rely on HTTP/2 flow control. A slow receiver slows down the sender, and at most one window plus one message of
 each stream is in flight. :mod:`antientropy.repair.rpc.pacing` explains why both must be small on a slow link.
@@ -15,7 +16,6 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callab
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
-from types import MappingProxyType
 from typing import Any, Final, Protocol, cast
 
 import grpc
@@ -29,8 +29,6 @@ from peerkit.rpc.failures import Cause, classify_failure
 from peerkit.tasks import shield_quietly
 from peerkit.tls.credentials import Tls
 
-#: The full name of the gRPC service in ``repair.proto``.
-SERVICE_NAME: Final = "antientropy.v1.RepairPeerService"
 #: Keeps the window of a stream at 64 KiB. gRPC would otherwise let a peer send megabytes before anything is read, and
 #: close the connection because its own pings wait behind them.
 _CHANNEL_OPTIONS: Final[Mapping[str, Any]] = {"http2.bdp_probe": 0}
@@ -48,43 +46,42 @@ class MethodKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """The name, kind and message types of one RPC method."""
+    """The kind and the message types of one RPC method."""
 
-    name: str
     kind: MethodKind
     request_type: type[Message]
     response_type: type[Message]
 
-    @property
-    def path(self) -> str:
-        """The gRPC path of the method."""
-        return f"/{SERVICE_NAME}/{self.name}"
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """The full name of a gRPC service, and its methods by name."""
+
+    name: str
+    methods: Mapping[str, Method]
+
+    def get_path(self, method: str) -> str:
+        """Return the gRPC path of a method."""
+        return f"/{self.name}/{method}"
 
 
-#: The methods of the service, by name.
-METHODS: Final[Mapping[str, Method]] = MappingProxyType(
+REPAIR_SERVICE: Final = Service(
+    "antientropy.v1.RepairPeerService",
     {
-        method.name: method
-        for method in (
-            Method("Scan", MethodKind.UNARY, pb.ScanRequest, pb.ScanResponse),
-            Method("Validate", MethodKind.UNARY, pb.ValidateRequest, pb.ValidateResponse),
-            Method("Confirm", MethodKind.UNARY, pb.ConfirmRequest, pb.ConfirmResponse),
-            Method("Compare", MethodKind.UNARY, pb.CompareRequest, pb.CompareResponse),
-            Method("Locate", MethodKind.RESPONSE_STREAM, pb.LocateRequest, pb.LocateResponse),
-            Method("Fetch", MethodKind.RESPONSE_STREAM, pb.FetchRequest, pb.RowColumns),
-            Method("Push", MethodKind.REQUEST_STREAM, pb.PushRequest, pb.PushResponse),
-            Method("Send", MethodKind.RESPONSE_STREAM, pb.SendRequest, pb.SendResponse),
-            Method("Copy", MethodKind.RESPONSE_STREAM, pb.CopyRequest, pb.CopyResponse),
-            Method("Measure", MethodKind.UNARY, pb.MeasureRequest, pb.MeasureResponse),
-            Method("Recall", MethodKind.UNARY, pb.RecallRequest, pb.RecallResponse),
-            Method("Heartbeat", MethodKind.UNARY, pb.HeartbeatRequest, pb.HeartbeatResponse),
-            Method("Close", MethodKind.UNARY, pb.CloseRequest, pb.CloseResponse),
-            Method("ExchangeRoster", MethodKind.UNARY, pb.ExchangeRosterRequest, pb.ExchangeRosterResponse),
-            Method("FetchRoster", MethodKind.UNARY, pb.FetchRosterRequest, pb.FetchRosterResponse),
-            Method("Read", MethodKind.UNARY, pb.ReadRequest, pb.OperationResults),
-            Method("Write", MethodKind.UNARY, pb.WriteRequest, pb.OperationResults),
-        )
-    }
+        "Scan": Method(MethodKind.UNARY, pb.ScanRequest, pb.ScanResponse),
+        "Validate": Method(MethodKind.UNARY, pb.ValidateRequest, pb.ValidateResponse),
+        "Confirm": Method(MethodKind.UNARY, pb.ConfirmRequest, pb.ConfirmResponse),
+        "Compare": Method(MethodKind.UNARY, pb.CompareRequest, pb.CompareResponse),
+        "Locate": Method(MethodKind.RESPONSE_STREAM, pb.LocateRequest, pb.LocateResponse),
+        "Fetch": Method(MethodKind.RESPONSE_STREAM, pb.FetchRequest, pb.RowColumns),
+        "Push": Method(MethodKind.REQUEST_STREAM, pb.PushRequest, pb.PushResponse),
+        "Send": Method(MethodKind.RESPONSE_STREAM, pb.SendRequest, pb.SendResponse),
+        "Copy": Method(MethodKind.RESPONSE_STREAM, pb.CopyRequest, pb.CopyResponse),
+        "Measure": Method(MethodKind.UNARY, pb.MeasureRequest, pb.MeasureResponse),
+        "Recall": Method(MethodKind.UNARY, pb.RecallRequest, pb.RecallResponse),
+        "Heartbeat": Method(MethodKind.UNARY, pb.HeartbeatRequest, pb.HeartbeatResponse),
+        "Close": Method(MethodKind.UNARY, pb.CloseRequest, pb.CloseResponse),
+    },
 )
 
 
@@ -140,8 +137,8 @@ class PeerConnection(Protocol):
 class PeerTransport(Protocol):
     """A factory for connections to peers."""
 
-    def connect(self, endpoint: str) -> PeerConnection:
-        """Return a connection to the peer at ``endpoint``. The connection is established lazily, by the first RPC."""
+    def connect(self, endpoint: str, service: Service = REPAIR_SERVICE) -> PeerConnection:
+        """Return a connection to ``service`` at ``endpoint``. It is established lazily, by the first RPC."""
         ...
 
     async def close(self) -> None:
@@ -149,8 +146,8 @@ class PeerTransport(Protocol):
         ...
 
 
-class PeerHandler(Protocol):
-    """The server side of the transport.
+class UnaryHandler(Protocol):
+    """The server side of a service that has no streams.
 
     ``caller`` identifies the client in log messages. A method raises :class:`CallError` to return an error status.
     """
@@ -158,6 +155,10 @@ class PeerHandler(Protocol):
     async def unary(self, method: str, request: Message, caller: str) -> Message:
         """Handle one request and return the response."""
         ...
+
+
+class PeerHandler(UnaryHandler, Protocol):
+    """The server side of a service that also has streams."""
 
     def response_stream(self, method: str, request: Message, caller: str) -> AsyncGenerator[Message, None]:
         """Handle one request and return a generator of responses, which is closed if the client cancels."""
@@ -173,21 +174,23 @@ _CONNECTION_FAILURES: Final = (grpc.StatusCode.UNAVAILABLE,)
 _DEFAULT_ERROR_DETAIL: Final = "no reason was given"
 
 
-def register(server: grpc.aio.Server, handler: PeerHandler) -> None:
-    """Register ``handler`` on a gRPC server that has not been started yet."""
-    handlers = {method.name: _make_rpc_handler(method, handler) for method in METHODS.values()}
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE_NAME, handlers),))
+def register(server: grpc.aio.Server, handler: UnaryHandler, service: Service = REPAIR_SERVICE) -> None:
+    """Serve ``service`` on a gRPC server that has not been started yet. Streams need a :class:`PeerHandler`."""
+    handlers = {
+        name: _make_rpc_handler(name, method, cast("PeerHandler", handler)) for name, method in service.methods.items()
+    }
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service.name, handlers),))
 
 
-def _make_rpc_handler(method: Method, handler: PeerHandler) -> grpc.RpcMethodHandler[Any, Any]:
+def _make_rpc_handler(name: str, method: Method, handler: PeerHandler) -> grpc.RpcMethodHandler[Any, Any]:
     async def unary(request: Message, context: grpc.aio.ServicerContext[Any, Any]) -> Message:
         try:
-            return await handler.unary(method.name, request, context.peer())
+            return await handler.unary(name, request, context.peer())
         except CallError as error:
             await context.abort(error.code, error.detail)
 
     async def response_stream(request: Message, context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[Message]:
-        stream = handler.response_stream(method.name, request, context.peer())
+        stream = handler.response_stream(name, request, context.peer())
         try:
             async for response in stream:
                 yield response
@@ -198,7 +201,7 @@ def _make_rpc_handler(method: Method, handler: PeerHandler) -> grpc.RpcMethodHan
 
     async def request_stream(requests: AsyncIterator[Message], context: grpc.aio.ServicerContext[Any, Any]) -> Message:
         try:
-            return await handler.request_stream(method.name, requests, context.peer())
+            return await handler.request_stream(name, requests, context.peer())
         except CallError as error:
             await context.abort(error.code, error.detail)
 
@@ -228,9 +231,9 @@ class GrpcPeerTransport:
         self._channels = Channels(tls, **_CHANNEL_OPTIONS)
         self._copy_channels = Channels(tls, **_COPY_CHANNEL_OPTIONS)
 
-    def connect(self, endpoint: str) -> GrpcConnection:
-        """Return a connection to the peer at ``endpoint``. All calls to it, except Copy, share a channel."""
-        return GrpcConnection(endpoint, self._channels, self._copy_channels)
+    def connect(self, endpoint: str, service: Service = REPAIR_SERVICE) -> GrpcConnection:
+        """Return a connection to ``service`` at ``endpoint``. All calls to a peer, except Copy, share a channel."""
+        return GrpcConnection(endpoint, service, self._channels, self._copy_channels)
 
     async def close(self) -> None:
         """Close all channels. This is idempotent."""
@@ -240,8 +243,9 @@ class GrpcPeerTransport:
 class GrpcConnection:
     """A :class:`PeerConnection` that uses gRPC."""
 
-    def __init__(self, endpoint: str, channels: Channels, copy_channels: Channels) -> None:
+    def __init__(self, endpoint: str, service: Service, channels: Channels, copy_channels: Channels) -> None:
         self._endpoint = endpoint
+        self._service = service
         self._channels = channels
         self._copy_channels = copy_channels
 
@@ -305,9 +309,9 @@ class GrpcConnection:
                     raise
 
     def _make_stub(self, method: str, make_callable: Callable[..., Any]) -> Callable[..., Any]:
-        spec = METHODS[method]
+        spec = self._service.methods[method]
         stub = make_callable(
-            spec.path,
+            self._service.get_path(method),
             request_serializer=spec.request_type.SerializeToString,
             response_deserializer=spec.response_type.FromString,
         )

@@ -1,4 +1,4 @@
-"""The operator interfaces of a sharded node: the ``antientropy.v1.RingAdminService`` and the data for the status page.
+"""The operator interfaces of a sharded node: the ``kvstore.v1.RingAdminService`` and the data for the status page.
 
 This module also adapts the gossip and repair admin services, so that neither bypasses the handoff.
 """
@@ -15,13 +15,12 @@ import grpc.aio
 
 from antientropy.core.hashing import token_of
 from antientropy.core.modes import RepairMode
-from antientropy.errors import ClusterError, RepairRequestError, StoreError
+from antientropy.errors import RepairRequestError, StoreError
 from antientropy.repair.admin import Context, RepairAdmin
 from antientropy.repair.auto_repair import RepairScheduler
 from antientropy.repair.models import RepairInfo, RepairOptions
 from antientropy.repair.service import RepairService
-from antientropy.v1 import admin_pb2 as pb
-from antientropy.v1 import admin_pb2_grpc
+from antientropy.v1 import admin_pb2 as repair_pb
 from gossiper import AsyncGossiper, GossipError, LeaveReport, LifecycleError
 from gossiper.admin import Application, GossipAdmin
 from gossiper.v1 import admin_pb2 as gossip_pb
@@ -30,6 +29,9 @@ from gossiper_tools.kvstore.cluster.core.placement import PARTITION_RANGES, PART
 from gossiper_tools.kvstore.cluster.core.roster import LISTED_STATES, Member, PartitionState, Roster
 from gossiper_tools.kvstore.cluster.handoff import HandoffStatus
 from gossiper_tools.kvstore.cluster.ring import DIGEST_KEY, JOINING_KEY
+from gossiper_tools.kvstore.errors import ClusterError
+from gossiper_tools.kvstore.v1 import admin_pb2 as pb
+from gossiper_tools.kvstore.v1 import admin_pb2_grpc
 from peerkit.rpc.admission import require_admin
 
 #: The interval between the progress updates of a decommission or a cleanup.
@@ -40,7 +42,7 @@ _STATE_NUMBERS: Final = {
 
 
 class AdministeredNode(Protocol):
-    """The part of :class:`~antientropy.ShardedNode` that the admin services use. That class documents it."""
+    """The part of :class:`.ShardedNode` that the admin services use. That class documents it."""
 
     # ruff: disable[D102]
     @property
@@ -68,7 +70,7 @@ class AdministeredNode(Protocol):
 class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
     """The gRPC service through which ``nodetool`` inspects the partitions of a node and follows its handoff.
 
-    The methods are documented in ``proto/antientropy/v1/admin.proto``.
+    The methods are documented in ``proto/gossiper_tools/kvstore/v1/admin.proto``.
 
     Args:
         node: The node to administer.
@@ -170,7 +172,7 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
         """Yield the progress of the handoff until ``operation`` has finished. Cancelling it only ends the waiting."""
         node = self._node
         endpoint, dropped_count = node.gossiper.endpoint, node.status().rows_dropped
-        task = asyncio.create_task(operation, name="antientropy admin")
+        task = asyncio.create_task(operation, name="kvstore admin")
         try:
             while not (await asyncio.wait({task}, timeout=_UPDATE_INTERVAL_SECONDS))[0]:
                 yield pb.HandoffUpdate(endpoint=endpoint, handoff=_describe_handoff(node))
@@ -244,7 +246,9 @@ class ShardedRepairAdmin(RepairAdmin):
         self._node = node
         self._cluster_repairs: dict[str, ClusterRepair] = {}
 
-    async def DescribeReplica(self, request: pb.DescribeReplicaRequest, context: Context) -> pb.DescribeReplicaResponse:  # noqa: N802
+    async def DescribeReplica(  # noqa: N802
+        self, request: repair_pb.DescribeReplicaRequest, context: Context
+    ) -> repair_pb.DescribeReplicaResponse:
         """Describe the replica with the cluster's replication factor, which a range exceeds during its handoff."""
         response = await super().DescribeReplica(request, context)
         response.replication_factor = self._node.roster.replication_factor
@@ -252,7 +256,7 @@ class ShardedRepairAdmin(RepairAdmin):
 
     def _run_repair(
         self, keyspace: str, options: RepairOptions, *, held_only: bool
-    ) -> AsyncGenerator[pb.RepairUpdate, None]:
+    ) -> AsyncGenerator[repair_pb.RepairUpdate, None]:
         is_local = options.primary_only or options.mode is RepairMode.PULL
         if is_local and self._node.roster.find_lost_partitions():  # They would be reported as in sync.
             raise RepairRequestError(
@@ -264,7 +268,7 @@ class ShardedRepairAdmin(RepairAdmin):
                 return self._follow_repair(ClusterRepair(self._service, keyspace, options, assignment))
         return super()._run_repair(keyspace, options, held_only=True)
 
-    async def _follow_repair(self, repair: ClusterRepair) -> AsyncGenerator[pb.RepairUpdate, None]:
+    async def _follow_repair(self, repair: ClusterRepair) -> AsyncGenerator[repair_pb.RepairUpdate, None]:
         self._cluster_repairs[repair.repair_id] = repair
         try:
             async with aclosing(repair.follow()) as updates:
@@ -373,7 +377,7 @@ def _describe_partition(node: AdministeredNode, partition: int, lost: Collection
     live_members = set(filter(node.is_member_alive, view.writable))
     return pb.Partition(
         partition=partition,
-        token_range=pb.TokenRange(first=token_range.first, last=token_range.last),
+        token_range=repair_pb.TokenRange(first=token_range.first, last=token_range.last),
         replicas=replicas,
         lost=partition in lost,
         has_quorum=view.is_read_quorum(live_members) and view.is_write_quorum(live_members),

@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, Generic, TypeVar
 
-from antientropy.errors import Reason, RequestError
-from antientropy.limits import QUEUED_BYTES_MAX, REQUEST_BYTES_MAX
+from gossiper_tools.kvstore.errors import Reason, RequestError
+from gossiper_tools.kvstore.limits import QUEUED_BYTES_MAX, REQUEST_BYTES_MAX
 
 #: How long a batch waits for more requests, as a fraction of the previous batch's duration. With half of it, many of
 #: the clients of a busy node miss the batch, and each request costs more.
@@ -70,7 +70,7 @@ class Batcher(Generic[Request, Response]):
         if len(self._queue) >= self._expected_count:
             self._batch_ready.set()
         if self._worker is None:
-            self._worker = asyncio.create_task(self._drain_queue(), name="antientropy batches")
+            self._worker = asyncio.create_task(self._drain_queue(), name="kvstore batches")
         return await future
 
     @property

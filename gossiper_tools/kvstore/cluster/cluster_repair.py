@@ -121,7 +121,7 @@ class ClusterRepair:
         self._latest: dict[str, pb.RepairUpdate] = {}
         """The most recent update from each coordinator."""
         self._updates: asyncio.Queue[pb.RepairUpdate] = asyncio.Queue(limits.UPDATES_QUEUED_MAX)
-        self._task = asyncio.create_task(self._run(), name=f"antientropy cluster repair {keyspace}")
+        self._task = asyncio.create_task(self._run(), name=f"kvstore cluster repair {keyspace}")
         self._task.add_done_callback(lambda _task: self._finish())
 
     @property
@@ -181,7 +181,7 @@ class ClusterRepair:
 
     async def _supervise_part(self, coordinator: str) -> str:
         """Run one part, and return the reason why it has no result, or an empty string."""
-        task = asyncio.create_task(self._run_part(coordinator), name=f"antientropy repair on {coordinator}")
+        task = asyncio.create_task(self._run_part(coordinator), name=f"kvstore repair on {coordinator}")
         try:
             while not (await asyncio.wait({task}, timeout=_LIVENESS_POLL_SECONDS))[0]:
                 # A node that hangs keeps its connection open, and would block all later parts.

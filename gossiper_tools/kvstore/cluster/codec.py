@@ -8,12 +8,17 @@ from typing import Final
 
 from antientropy.core.rows import Row
 from antientropy.errors import PeerMessageError, RowRejectedError
-from antientropy.limits import REMOVED_MEMBERS_MAX, REPLICATION_FACTOR_MAX, RING_MEMBERS_MAX, ROWS_PER_OPERATION_MAX
 from antientropy.repair.rpc.codec import ENDPOINT_BYTES_MAX
 from antientropy.stores.base import check_row
-from antientropy.v1 import repair_pb2 as pb
 from gossiper_tools.kvstore.cluster.core.placement import PARTITIONS
 from gossiper_tools.kvstore.cluster.core.roster import HOLDING_STATES, Member, PartitionState, Roster, select_partitions
+from gossiper_tools.kvstore.limits import (
+    REMOVED_MEMBERS_MAX,
+    REPLICATION_FACTOR_MAX,
+    RING_MEMBERS_MAX,
+    ROWS_PER_OPERATION_MAX,
+)
+from gossiper_tools.kvstore.v1 import cluster_pb2 as pb
 
 #: The maximum length of a host ID or a placement key, which are UUIDs.
 _ID_BYTES_MAX: Final = 64

@@ -1,6 +1,6 @@
 """The commands that change a cluster: decommission, removal, cleanup, recreation and a new replication factor.
 
-The methods of :class:`~antientropy.ShardedNode` with the same names document their arguments and errors.
+The methods of :class:`.ShardedNode` with the same names document their arguments and errors.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from antientropy.errors import ClusterError, StoreError
+from antientropy.errors import StoreError
 from antientropy.gossip import GONE_STATUSES
 from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, DeliveryError, LeaveReport
@@ -20,6 +20,7 @@ from gossiper_tools.kvstore.cluster.core.roster import Roster
 from gossiper_tools.kvstore.cluster.exchange import RosterExchange
 from gossiper_tools.kvstore.cluster.handoff import Handoff
 from gossiper_tools.kvstore.cluster.ring import REMOVED_MESSAGE, Ring
+from gossiper_tools.kvstore.errors import ClusterError
 from peerkit.logs import get_logger
 
 if TYPE_CHECKING:

@@ -18,8 +18,7 @@ from google.protobuf.message import Message
 
 from antientropy.core.hashing import token_of
 from antientropy.core.rows import Row
-from antientropy.errors import PeerMessageError, Reason, RequestError, StoreError
-from antientropy.limits import REQUEST_BYTES_MAX, ROW_COST_BYTES, ROWS_PER_OPERATION_MAX, SPECULATIVE_RETRY_SECONDS
+from antientropy.errors import PeerMessageError, StoreError
 from antientropy.repair.service import RepairService
 from gossiper_tools.kvstore.cluster import codec
 from gossiper_tools.kvstore.cluster.batches import Batcher
@@ -30,6 +29,14 @@ from gossiper_tools.kvstore.cluster.exchange import RosterExchange
 from gossiper_tools.kvstore.cluster.links import Operation, ReplicaLink
 from gossiper_tools.kvstore.cluster.replica import LocalReplica, ReadOperation, Result, WriteOperation, find_partitions
 from gossiper_tools.kvstore.cluster.ring import Ring
+from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE
+from gossiper_tools.kvstore.errors import Reason, RequestError
+from gossiper_tools.kvstore.limits import (
+    REQUEST_BYTES_MAX,
+    ROW_COST_BYTES,
+    ROWS_PER_OPERATION_MAX,
+    SPECULATIVE_RETRY_SECONDS,
+)
 from peerkit.logs import LogLimiter, get_logger
 
 logger = get_logger(__name__)
@@ -77,7 +84,7 @@ class _Lane:
 
 
 class Coordinator:
-    """Executes validated client requests. All methods raise :class:`~antientropy.RequestError` if a request fails.
+    """Executes validated client requests. All methods raise :class:`RequestError` if a request fails.
 
     Args:
         ring: The roster of this member.
@@ -424,7 +431,7 @@ class Coordinator:
     # --- calls ---
 
     def _start_call(self, host_id: str, phase: _Phase) -> asyncio.Task[Result]:
-        task = asyncio.create_task(self._call(host_id, phase), name="antientropy request")
+        task = asyncio.create_task(self._call(host_id, phase), name="kvstore request")
         self._calls.add(task)
         task.add_done_callback(partial(self._on_call_done, host_id, phase))
         return task
@@ -436,7 +443,7 @@ class Coordinator:
             async with asyncio.timeout_at(phase.deadline):
                 for _ in range(_MERGES_MAX):
                     result = await link.execute(phase.operation)
-                    if not result.has_other_view:
+                    if result.outcome == Result.OUTCOME_DONE:
                         return result
                     self._check_view(phase)
                     is_merged = await link.merge_rosters()
@@ -488,7 +495,8 @@ class Coordinator:
         member = self._ring.roster.members.get(host_id)
         if member is None:
             raise RequestError(Reason.REPLICA_FAILURE, "was removed from the cluster")
-        return await self._service.transport.connect(member.endpoint).unary(method, request, self._timeout_seconds)
+        connection = self._service.transport.connect(member.endpoint, CLUSTER_SERVICE)
+        return await connection.unary(method, request, self._timeout_seconds)
 
     async def _merge_with(self, host_id: str) -> bool:
         return bool(await self._exchange.exchange_with([host_id]))

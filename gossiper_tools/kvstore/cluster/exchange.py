@@ -21,13 +21,12 @@ import numpy as np
 
 from antientropy.core.tokens import ALL_TOKENS
 from antientropy.core.tombstones import WATERMARK_KEYS, Watermarks
-from antientropy.errors import ClusterError, PeerMessageError, StoreError
+from antientropy.errors import PeerMessageError, StoreError
 from antientropy.gossip import GONE_STATUSES, publish_changes
 from antientropy.repair.rpc.codec import decode_purge_watermarks, encode_purge_watermarks
 from antientropy.repair.rpc.transport import CallError
 from antientropy.repair.service import RepairService
 from antientropy.replica.watermarks import check_not_in_future
-from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, EndpointView, LifecycleError, NotRunningError, Status
 from gossiper_tools.kvstore.cluster import codec
 from gossiper_tools.kvstore.cluster.core.placement import PARTITIONS
@@ -42,6 +41,9 @@ from gossiper_tools.kvstore.cluster.core.roster import (
 from gossiper_tools.kvstore.cluster.identity import Identity
 from gossiper_tools.kvstore.cluster.ring import DIGEST_KEY, NO_DIGEST, Ring, has_open_roster
 from gossiper_tools.kvstore.cluster.salvage import Salvage, SalvagePlan, plan_salvage
+from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE
+from gossiper_tools.kvstore.errors import ClusterError
+from gossiper_tools.kvstore.v1 import cluster_pb2 as pb
 from peerkit.logs import LogLimiter, get_logger
 
 logger = get_logger(__name__)
@@ -304,7 +306,8 @@ class RosterExchange:
             blocker=self.blocker[:_BLOCKER_CHARACTERS_MAX],
         )
         request.MergeFrom(template)
-        response = await self._service.transport.connect(endpoint).unary("ExchangeRoster", request, _TIMEOUT_SECONDS)
+        connection = self._service.transport.connect(endpoint, CLUSTER_SERVICE)
+        response = await connection.unary("ExchangeRoster", request, _TIMEOUT_SECONDS)
         if not isinstance(response, pb.ExchangeRosterResponse):
             raise TypeError(f"expected an ExchangeRosterResponse from the transport, got {type(response).__name__}")
         roster = codec.decode_roster(response.roster)

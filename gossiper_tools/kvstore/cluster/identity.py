@@ -23,16 +23,18 @@ from typing import Final, NoReturn
 
 import grpc
 
-from antientropy.errors import ClusterError, PeerMessageError, RemovedError
+from antientropy.errors import PeerMessageError
 from antientropy.gossip import GONE_STATUSES
 from antientropy.repair.rpc.transport import CallError
 from antientropy.repair.service import RepairService
-from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, GossipError, LifecycleError, Status
 from gossiper_tools.kvstore.cluster import codec
 from gossiper_tools.kvstore.cluster.core.quorum import count_majority
 from gossiper_tools.kvstore.cluster.core.roster import Member, Roster, find_replaced_members
 from gossiper_tools.kvstore.cluster.ring import DIGEST_KEY, REMOVED_MESSAGE, Ring, has_open_roster
+from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE
+from gossiper_tools.kvstore.errors import ClusterError, RemovedError
+from gossiper_tools.kvstore.v1 import cluster_pb2 as pb
 
 #: The deadline for fetching a roster, which the peer has in memory.
 _TIMEOUT_SECONDS: Final = 3.0
@@ -60,7 +62,7 @@ class _Report:
 class Identity:
     """Opens the roster of a node that may join, and answers the same query from other nodes.
 
-    See :class:`~antientropy.ShardedNode` for ``replace``, ``replace_without_majority`` and ``rejoin``.
+    See :class:`.ShardedNode` for ``replace``, ``replace_without_majority`` and ``rejoin``.
     """
 
     def __init__(
@@ -111,8 +113,9 @@ class Identity:
 
     async def _fetch(self, endpoint: str) -> _Report | None:
         request = pb.FetchRosterRequest(cluster_name=self._gossiper.config.cluster_name, keyspace=self._keyspace)
+        connection = self._service.transport.connect(endpoint, CLUSTER_SERVICE)
         try:
-            response = await self._service.transport.connect(endpoint).unary("FetchRoster", request, _TIMEOUT_SECONDS)
+            response = await connection.unary("FetchRoster", request, _TIMEOUT_SECONDS)
             if not isinstance(response, pb.FetchRosterResponse):
                 raise TypeError(f"expected a FetchRosterResponse from the transport, got {type(response).__name__}")
             roster = codec.decode_roster(response.roster)

@@ -10,12 +10,13 @@ from typing import Any, Final
 import grpc
 from google.protobuf.message import Message
 
-from antientropy.errors import PeerMessageError, Reason, RequestError
-from antientropy.limits import ROW_COST_BYTES
+from antientropy.errors import PeerMessageError
 from antientropy.repair.rpc.transport import CallError
-from antientropy.v1 import repair_pb2 as pb
 from gossiper_tools.kvstore.cluster.batches import Batcher
 from gossiper_tools.kvstore.cluster.replica import ReadOperation, Result, WriteOperation
+from gossiper_tools.kvstore.errors import Reason, RequestError
+from gossiper_tools.kvstore.limits import ROW_COST_BYTES
+from gossiper_tools.kvstore.v1 import cluster_pb2 as pb
 
 Operation = ReadOperation | WriteOperation
 
@@ -23,6 +24,7 @@ Operation = ReadOperation | WriteOperation
 _SLOW_READ_SECONDS: Final = 0.02
 #: How long reads avoid a replica that was slow. One read then finds out whether it still is.
 _SLOW_MEMORY_SECONDS: Final = 10.0
+_OUTCOMES: Final = {Result.OUTCOME_DONE, Result.OUTCOME_OTHER_VIEW, Result.OUTCOME_FAILED}
 
 
 class ReplicaLink:
@@ -82,7 +84,7 @@ class ReplicaLink:
             result = await self._writes.submit(operation)
         else:
             result = await (self._scans if operation.kind == ReadOperation.KIND_SCAN else self._reads).submit(operation)
-        if result.reason:
+        if result.outcome == Result.OUTCOME_FAILED:
             is_known = result.reason in tuple(Reason)
             raise RequestError(Reason(result.reason) if is_known else Reason.REPLICA_FAILURE, result.detail)
         return result
@@ -112,7 +114,7 @@ class ReplicaLink:
     async def _send(self, operations: list[Any]) -> Sequence[Result]:
         """Return the results for as many leading ``operations`` as the member has handled."""
         is_write = isinstance(operations[0], WriteOperation)
-        method, request_type = ("Write", pb.WriteRequest) if is_write else ("Read", pb.ReadRequest)
+        method, request_type = ("Write", pb.ReplicaWriteRequest) if is_write else ("Read", pb.ReplicaReadRequest)
         try:
             response = await self._call(method, request_type(host_id=self._host_id, operations=operations))
         except CallError as error:
@@ -121,6 +123,9 @@ class ReplicaLink:
             raise RequestError(Reason.OVERLOADED if is_overloaded else Reason.REPLICA_FAILURE, detail) from None
         if not isinstance(response, pb.OperationResults) or not 1 <= len(response.results) <= len(operations):
             raise PeerMessageError(f"invalid response: expected 1 to {len(operations)} results")
+        # An empty result must not count as an acknowledgment.
+        if any(result.outcome not in _OUTCOMES for result in response.results):
+            raise PeerMessageError("invalid response: the outcome of an operation is missing or unknown")
         return response.results
 
 

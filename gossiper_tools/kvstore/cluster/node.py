@@ -5,6 +5,7 @@ Module               Responsibility
 ===================  ===================================================================================
 ``coordinator``      runs client requests against quorums, through one of the ``links`` per replica
 ``replica``          serves those requests from the local store
+``service``          receives the calls of other nodes
 ``ring``             keeps the roster in the store, and recognizes ``backups``
 ``identity``         keeps out copies and removed nodes, and admits replacements
 ``exchange``         keeps the rosters of all members equal, and creates the cluster
@@ -17,7 +18,6 @@ Module               Responsibility
 from __future__ import annotations
 
 import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
-from antientropy.gossip import reserve_repair_service
 
 # isort: split
 
@@ -38,20 +38,15 @@ import grpc.aio
 from antientropy.config import RepairConfig
 from antientropy.core.repair_schedule import SchedulerSettings
 from antientropy.core.rows import Row
-from antientropy.errors import AntiEntropyError, ClusterError, ConfigError, Reason, RequestError
-from antientropy.limits import (
-    KEY_BYTES_MAX,
-    KEYS_PER_REQUEST_MAX,
-    REPLICATION_FACTOR_MAX,
-    REQUEST_BYTES_MAX,
-    VALUE_BYTES_MAX,
-)
+from antientropy.errors import AntiEntropyError
+from antientropy.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from antientropy.repair.auto_repair import RepairScheduler
 from antientropy.repair.metrics import TEXTS
-from antientropy.repair.rpc.transport import PeerTransport
+from antientropy.repair.rpc.transport import PeerTransport, register
 from antientropy.repair.service import RepairService
 from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport, LifecycleError
+from gossiper_tools.kvstore import metrics
 from gossiper_tools.kvstore.cluster.commands import Commands
 from gossiper_tools.kvstore.cluster.coordinator import Coordinator
 from gossiper_tools.kvstore.cluster.core.placement import partition_of
@@ -64,11 +59,14 @@ from gossiper_tools.kvstore.cluster.replica import LocalReplica
 from gossiper_tools.kvstore.cluster.reporter import INITIAL_VALUES, Reporter
 from gossiper_tools.kvstore.cluster.ring import Ring
 from gossiper_tools.kvstore.cluster.salvage import Salvage
+from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE, ClusterHandler
+from gossiper_tools.kvstore.errors import ClusterError, KvStoreError, Reason, RequestError
+from gossiper_tools.kvstore.limits import KEYS_PER_REQUEST_MAX, REPLICATION_FACTOR_MAX, REQUEST_BYTES_MAX
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.rpc.admission import GOSSIP_ADMIN, REPAIR_ADMIN, RING_ADMIN
+from peerkit.rpc.admission import GOSSIP_ADMIN, REPAIR_ADMIN, RING_ADMIN, require_tls
 from peerkit.rpc.channels import ListenError
 from peerkit.rpc.lazy import add_lazy_service
-from peerkit.tls.settings import copy_security_settings, list_choices
+from peerkit.tls.identity import NODE
 
 if TYPE_CHECKING:
     from gossiper.admin import Application
@@ -80,7 +78,6 @@ logger = get_logger(__name__)
 _OVERVIEW_TIMEOUT_SECONDS: Final = 30.0
 #: The pause after each step of a background task, in gossip intervals. It lets a burst of changes be handled together.
 _PAUSE_INTERVALS: Final = 0.1
-_REQUEST_TIMEOUT_SECONDS_MAX: Final = 3_600
 
 
 class ShardedNode:
@@ -91,10 +88,10 @@ class ShardedNode:
     partitions, which are handed off automatically when nodes join and leave. The cluster is created when a majority of
     the replication factor has joined. A node that is down keeps its partitions until an operator removes it.
 
-    The node starts and stops the gossiper, and shares its port and credentials. Use the node as an async context
-    manager, and close the store afterward. It can be started only once.
+    :class:`~gossiper_tools.kvstore.KvStoreNode` creates this object from validated settings. It starts and stops the
+    gossiper, and shares its port and credentials. It can be started only once.
 
-    Placement follows Dynamo (DeCandia et al., 2007), and :mod:`gossiper_tools.kvstore.cluster.core.quorum` describes the quorums.
+    Placement follows Dynamo (DeCandia et al., 2007), and ``core/quorum.py`` describes the quorums.
 
     Args:
         gossiper: A gossiper that has not been started. It must have a ``data_dir``, which keeps the node's identity,
@@ -123,24 +120,8 @@ class ShardedNode:
         keyspace: The name of the store.
         repair_service: The repair service.
         scheduler: The repair scheduler.
+        cluster_handler: The handler of the calls from other nodes.
         web_address: The address of the status page once the node has started, or None.
-
-    Raises:
-        ConfigError: A setting is out of range, ``config`` sets ``version_at`` or other credentials than the gossiper's,
-            the gossiper has no ``data_dir``, or the store does not accept values of ``VALUE_BYTES_MAX``.
-
-    Example:
-        >>> import asyncio
-        >>> from pathlib import Path
-        >>> from antientropy import MemoryRowStore, ShardedNode
-        >>> from gossiper import AsyncGossiper, GossipConfig
-        >>> async def main():
-        ...     gossiper = AsyncGossiper(GossipConfig(cluster_name="demo", listen="127.0.0.1:0", data_dir=Path("node")))
-        ...     async with ShardedNode(gossiper, MemoryRowStore(), replication_factor=1) as node:
-        ...         await node.put(b"city", b"Paris")
-        ...         print(await node.get(b"city"))
-        >>> asyncio.run(main())
-        b'Paris'
     """
 
     def __init__(
@@ -162,8 +143,9 @@ class ShardedNode:
         random: Random | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        _check_arguments(gossiper, store, replication_factor, request_timeout_seconds)
-        data_dir = _require_data_dir(gossiper)
+        data_dir = gossiper.config.data_dir
+        # Each restart would otherwise leave a dead member in the roster, which blocks handoffs.
+        assert data_dir is not None  # noqa: S101 - KvStoreConfig sets it
         self.gossiper: Final = gossiper
         self.store: Final = store
         self.keyspace: Final = keyspace
@@ -171,13 +153,13 @@ class ShardedNode:
         self._listen_web = listen_web
         self._application = application
         # Dropping a partition can take seconds, and must delay neither a commit nor the reply to a peer's roster.
-        self._executors = [ThreadPoolExecutor(1, f"antientropy {name}") for name in ("roster", "cleanup", "commit")]
+        self._executors = [ThreadPoolExecutor(1, f"kvstore {name}") for name in ("roster", "cleanup", "commit")]
         roster_executor, cleanup_executor, commit_executor = self._executors
         ring = self._ring = Ring(gossiper, store, roster_executor, replication_factor, data_dir)
         service = RepairService(
             {keyspace: store},
             ring,
-            _complete_config(config, gossiper),
+            _complete_config(config or RepairConfig(), data_dir),
             transport=transport,
             random=random,
             clock=clock,
@@ -206,21 +188,26 @@ class ShardedNode:
             interval_seconds=gossiper.config.interval_seconds,
             may_catch_up=lambda: self.scheduler.is_active,
         )
-        replica = self._replica = LocalReplica(ring, store, commit_executor, service.metrics)
+        replica = self._replica = LocalReplica(ring, store, commit_executor, gossiper.metrics)
         self._coordinator = Coordinator(ring, exchange, replica, service, request_timeout_seconds)
         self._commands = Commands(
             ring, exchange, handoff, gossiper=gossiper, store=store, application=application, clock=clock
         )
-        self._reporter = Reporter(ring, handoff, replica, gossiper=gossiper, store=store, service=service)
+        self._reporter = Reporter(ring, handoff, replica, gossiper=gossiper, store=store, keyspace=keyspace)
         self._log_limiter = LogLimiter()
         self._exit_stack = AsyncExitStack()
         self._start_task: asyncio.Task[None] | None = None
         self._stop_task: asyncio.Task[None] | None = None
-        service.peer_service.cluster_handlers.update(
-            ExchangeRoster=exchange.handle, FetchRoster=identity.handle, Read=replica.read, Write=replica.write
+        self.cluster_handler: Final = ClusterHandler(
+            {
+                "ExchangeRoster": exchange.handle,
+                "FetchRoster": identity.handle,
+                "Read": replica.read,
+                "Write": replica.write,
+            }
         )
-        reserve_repair_service(gossiper)
         gossiper.add_service(service.register)
+        gossiper.add_service(self._add_cluster_service)
         gossiper.add_service(self._add_admin_services)
         gossiper.add_metadata(INITIAL_VALUES)
 
@@ -246,7 +233,7 @@ class ShardedNode:
         """
         if self._start_task is not None:
             raise LifecycleError("a ShardedNode can be started only once; create a new one, with a new gossiper")
-        self._start_task = asyncio.create_task(self._start(), name="antientropy node start")
+        self._start_task = asyncio.create_task(self._start(), name="kvstore node start")
         try:
             await asyncio.wait([self._start_task])
             if self._start_task.cancelled():
@@ -267,11 +254,12 @@ class ShardedNode:
             stack.push_async_callback(asyncio.to_thread, executor.shutdown)
         stack.push_async_callback(self._ring.close)
         stack.push_async_callback(service.stop)
+        stack.callback(self.cluster_handler.stop)
         await self.gossiper.start()
         stack.push_async_callback(self._stop_gossiper)
         await self.gossiper.wait_joined()  # A node that has not found its cluster must not create a roster.
         self.gossiper.metrics.add_source(service.metrics.samples, TEXTS)
-        stack.callback(service.metrics.add_source(self._reporter.collect_samples))
+        stack.callback(self.gossiper.metrics.add_source(self._reporter.collect_samples, metrics.TEXTS))
         self._reporter.report_start()
         await self._identity.open_ring()
         stack.push_async_callback(self._exchange.share_last_checkpoint)
@@ -295,8 +283,8 @@ class ShardedNode:
             self._handoff.repair_pending,
             self._commands.leave_when_empty,
         )
-        tasks = [asyncio.create_task(self._repeat(step), name="antientropy handoff") for step in steps]
-        tasks.append(asyncio.create_task(self._keep_reporting(), name="antientropy reporter"))
+        tasks = [asyncio.create_task(self._repeat(step), name="kvstore handoff") for step in steps]
+        tasks.append(asyncio.create_task(self._keep_reporting(), name="kvstore reporter"))
         self._exit_stack.push_async_callback(_cancel_all, tasks)
         self._exit_stack.push_async_callback(self._coordinator.close)
 
@@ -305,7 +293,7 @@ class ShardedNode:
         if self._stop_task is None:
             self._commands.is_started = False
             self._ring.notify()
-            self._stop_task = asyncio.create_task(self._stop(), name="antientropy node stop")
+            self._stop_task = asyncio.create_task(self._stop(), name="kvstore node stop")
         await asyncio.shield(self._stop_task)
 
     async def _stop(self) -> None:
@@ -336,9 +324,9 @@ class ShardedNode:
         digest = ring.digest
         try:
             await step()
-        except (AntiEntropyError, GossipError) as error:
+        except (AntiEntropyError, GossipError, KvStoreError) as error:
             self._log_limiter.log(logger, logging.WARNING, step, "a background task failed; retrying: %s", error)
-        except Exception:  # An error in the application's store must not stop the handoff for good.
+        except Exception:  # A bug must not stop the handoff for good.
             logger.exception("unexpected error in a background task; retrying")
         if ring.digest == digest and not self._commands.has_left:
             await ring.wait_for_change(interval_seconds)
@@ -626,11 +614,14 @@ class ShardedNode:
         Raises:
             ClusterError: The factor is out of range, a member is down, or an earlier change has not finished.
         """
-        if problems := _find_factor_errors(factor):
-            raise ClusterError(problems[0])
+        if type(factor) is not int or not 1 <= factor <= REPLICATION_FACTOR_MAX:
+            raise ClusterError(f"replication_factor must be from 1 to {REPLICATION_FACTOR_MAX}, got {factor!r}")
         await self._commands.set_replication_factor(factor)
 
     # --- listeners ---
+
+    def _add_cluster_service(self, server: grpc.aio.Server) -> None:
+        register(require_tls(server, self.gossiper.credentials, (NODE,)), self.cluster_handler, CLUSTER_SERVICE)
 
     def _add_admin_services(self, server: grpc.aio.Server) -> None:
         for name in (GOSSIP_ADMIN, REPAIR_ADMIN, RING_ADMIN):
@@ -699,40 +690,6 @@ def _check_bytes(name: str, data: object, bytes_min: int, bytes_max: int) -> Non
         )
 
 
-def _find_factor_errors(factor: object) -> list[str]:
-    if type(factor) is int and 1 <= factor <= REPLICATION_FACTOR_MAX:
-        return []
-    return [f"replication_factor must be from 1 to {REPLICATION_FACTOR_MAX}, got {factor!r}"]
-
-
-def _check_arguments(gossiper: object, store: RowStore, factor: int | None, timeout_seconds: float) -> None:
-    if not isinstance(gossiper, AsyncGossiper):
-        raise TypeError(f"gossiper must be an AsyncGossiper, got {type(gossiper).__name__}")
-    problems = [] if factor is None else _find_factor_errors(factor)
-    if not 0 < timeout_seconds <= _REQUEST_TIMEOUT_SECONDS_MAX:
-        problems.append(
-            f"request_timeout_seconds must be above 0 and at most {_REQUEST_TIMEOUT_SECONDS_MAX}, got {timeout_seconds}"
-        )
-    # All nodes have the same limit. Otherwise a row that one has acknowledged could not be handed off to another.
-    if store.value_bytes_max < VALUE_BYTES_MAX:
-        problems.append(f"the store's value_bytes_max must be at least {VALUE_BYTES_MAX}, got {store.value_bytes_max}")
-    if problems:
-        raise ConfigError(problems)
-
-
-def _require_data_dir(gossiper: AsyncGossiper) -> Path:
-    # Each restart would otherwise leave a dead member in the roster, which blocks handoffs and counts against quorums.
-    if gossiper.config.data_dir is None:
-        raise ConfigError(["a ShardedNode must keep its identity across restarts; set data_dir on its gossiper"])
-    return Path(gossiper.config.data_dir)
-
-
-def _complete_config(config: RepairConfig | None, gossiper: AsyncGossiper) -> RepairConfig:
-    """Return ``config`` with the node's versions, and with the gossiper's data directory unless it has one."""
-    config, gossip = RepairConfig() if config is None else config, gossiper.config
-    if list_choices(config) and copy_security_settings(config) != copy_security_settings(gossip):
-        raise ConfigError([f"{list_choices(config)[0]} must be set on the gossiper, because repair shares its port"])
-    if config.version_at is not None or config.version_time is not None:
-        raise ConfigError(["version_at and version_time must not be set, because the node chooses the versions"])
-    data_dir = config.data_dir or gossip.data_dir
-    return replace(config, data_dir=data_dir, version_at=version_at, version_time=version_to_seconds)
+def _complete_config(config: RepairConfig, data_dir: Path) -> RepairConfig:
+    """Return ``config`` with the node's versions, and with ``data_dir`` unless it has one."""
+    return replace(config, data_dir=config.data_dir or data_dir, version_at=version_at, version_time=version_to_seconds)

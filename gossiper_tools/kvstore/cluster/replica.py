@@ -19,23 +19,25 @@ import grpc
 
 from antientropy.core.rows import Row
 from antientropy.core.tokens import TokenRange
-from antientropy.errors import PeerMessageError, Reason, RequestError, StoreError
-from antientropy.limits import KEY_BYTES_MAX, PAGE_ROWS_MAX, RESULT_BYTES_MAX, ROWS_PER_OPERATION_MAX
-from antientropy.repair.metrics import RepairMetrics
+from antientropy.errors import PeerMessageError, StoreError
+from antientropy.limits import KEY_BYTES_MAX
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replica.indexed import in_thread
 from antientropy.stores.base import RowStore
-from antientropy.v1 import repair_pb2 as pb
 from gossiper_tools.kvstore.cluster import codec
 from gossiper_tools.kvstore.cluster.batches import Batcher
 from gossiper_tools.kvstore.cluster.core.placement import PARTITION_RANGES, PARTITIONS, partition_of
 from gossiper_tools.kvstore.cluster.ring import Ring
+from gossiper_tools.kvstore.errors import Reason, RequestError
+from gossiper_tools.kvstore.limits import PAGE_ROWS_MAX, RESULT_BYTES_MAX, ROWS_PER_OPERATION_MAX
+from gossiper_tools.kvstore.v1 import cluster_pb2 as pb
 from peerkit.logs import LogLimiter, get_logger
+from peerkit.metrics import Metrics
 
 logger = get_logger(__name__)
 
-ReadOperation = pb.ReadRequest.Operation
-WriteOperation = pb.WriteRequest.Operation
+ReadOperation = pb.ReplicaReadRequest.Operation
+WriteOperation = pb.ReplicaWriteRequest.Operation
 Result = pb.OperationResults.Result
 
 #: How long a disk must go without errors before it counts as healthy again. On a disk that is nearly full, small writes
@@ -67,12 +69,12 @@ class LocalReplica:
         metrics: The metrics that count the commits.
     """
 
-    def __init__(self, ring: Ring, store: RowStore, executor: Executor, metrics: RepairMetrics) -> None:
+    def __init__(self, ring: Ring, store: RowStore, executor: Executor, metrics: Metrics) -> None:
         self._ring = ring
         self._store = store
         self._executor = executor
         self._metrics = metrics
-        metrics.increment("antientropy_commit_failures_total", 0)  # An alert on its increase would miss the first one.
+        metrics.increment("kvstore_commit_failures_total", 0)  # An alert on its increase would miss the first one.
         self._commits = Batcher(self._commit, size_of=lambda write: write.size_bytes)
         self._is_closed = False
         self._log_limiter = LogLimiter()
@@ -123,7 +125,7 @@ class LocalReplica:
 
     # --- reads ---
 
-    async def read(self, request: pb.ReadRequest) -> pb.OperationResults:
+    async def read(self, request: pb.ReplicaReadRequest) -> pb.OperationResults:
         """Return the results of as many leading operations as fit in a response.
 
         Raises:
@@ -154,8 +156,9 @@ class LocalReplica:
                 return _encode_error(self._report_failure("a read", error))
             # A partition that was dropped during the read would seem to have no rows.
             if ring.roster is roster:
+                result.outcome = Result.OUTCOME_DONE
                 return result
-        return Result(has_other_view=True)
+        return Result(outcome=Result.OUTCOME_OTHER_VIEW)
 
     def _read_rows(self, operation: ReadOperation) -> Result:
         store, keys = self._store, list(operation.keys)
@@ -176,7 +179,7 @@ class LocalReplica:
 
     # --- writes ---
 
-    async def write(self, request: pb.WriteRequest) -> pb.OperationResults:
+    async def write(self, request: pb.ReplicaWriteRequest) -> pb.OperationResults:
         """Return the result of each operation once its rows are durable.
 
         Raises:
@@ -192,7 +195,7 @@ class LocalReplica:
     async def _write_under_view(self, write: _Write) -> Result:
         ring, roster = self._ring, self._ring.roster
         if not self._has_view(write.view, write.partitions, is_write=True):
-            return Result(has_other_view=True)
+            return Result(outcome=Result.OUTCOME_OTHER_VIEW)
         try:
             rejected_rows = await self._commits.submit(write)
         except RequestError as error:
@@ -201,14 +204,14 @@ class LocalReplica:
             await ring.wait_saved()  # The store closes a partition before the roster shows that.
         # A newcomer that this node has learned of in the meantime may have copied the partition before the commit.
         if ring.roster is not roster and not self._has_view(write.view, write.partitions, is_write=True):
-            return Result(has_other_view=True)
+            return Result(outcome=Result.OUTCOME_OTHER_VIEW)
         # A member that is still filling need not accept a write-back from before a purge. It will get that row from
         # its sources, which have all been repaired since.
         if write.is_write_back and ring.host_id not in ring.roster.views[next(iter(write.partitions))].complete:
             rejected_rows = [row for row in rejected_rows if not self._store.is_older_than_purge(row)]
         if rejected_rows:
             return _encode_error(RequestError(Reason.TOO_OLD, _TOO_OLD_MESSAGE))
-        return Result()
+        return Result(outcome=Result.OUTCOME_DONE)
 
     async def _commit(self, writes: list[_Write]) -> list[list[Row]]:
         """Commit ``writes`` in one transaction, and return for each the rows that the store rejected."""
@@ -216,21 +219,21 @@ class LocalReplica:
         rows = [row for write in writes if not write.is_write_back for row in write.rows]
         write_backs = [row for write in writes if write.is_write_back for row in write.rows]
         started_at = now()
-        self._metrics.increment("antientropy_commits_total")
+        self._metrics.increment("kvstore_commits_total")
         try:
             rejected = set(await in_thread(self._executor, self._store.write, rows, write_backs))
         except StoreError as error:
-            self._metrics.increment("antientropy_commit_failures_total")
+            self._metrics.increment("kvstore_commit_failures_total")
             self._disk_error, self._failed_at = f"writes are failing: {error}", now()
             self._has_last_write_failed = True
             raise self._report_failure("a write", error) from None
-        self._metrics.increment("antientropy_commit_seconds_total", now() - started_at)
+        self._metrics.increment("kvstore_commit_seconds_total", now() - started_at)
         self._has_last_write_failed = False
         return [list(rejected.intersection(write.rows)) if rejected else [] for write in writes]
 
 
 def _encode_error(error: RequestError) -> Result:
-    return Result(reason=error.reason, detail=str(error))
+    return Result(outcome=Result.OUTCOME_FAILED, reason=error.reason, detail=str(error))
 
 
 def find_partitions(operation: ReadOperation) -> Collection[int]:

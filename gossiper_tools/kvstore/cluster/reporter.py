@@ -10,7 +10,6 @@ from typing import Final
 
 from antientropy.errors import StoreClosedError
 from antientropy.gossip import publish_changes
-from antientropy.repair.service import RepairService
 from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, GossipError
 from gossiper_tools.kvstore.cluster.handoff import Handoff, HandoffStatus
@@ -49,7 +48,7 @@ class Reporter:
         *,
         gossiper: AsyncGossiper,
         store: RowStore,
-        service: RepairService,
+        keyspace: str,
     ) -> None:
         self.lasting_blocker = ""
         """The reason why the handoff has been blocked for longer than in a normal start, or an empty string."""
@@ -58,7 +57,7 @@ class Reporter:
         self._replica = replica
         self._gossiper = gossiper
         self._store = store
-        self._service = service
+        self._keyspace = keyspace
         self._log_limiter = LogLimiter()
         self._blocked_since: float | None = None
         self._load_due_at = 0.0
@@ -119,19 +118,19 @@ class Reporter:
 
     def _set_gauges(self, status: HandoffStatus) -> None:
         gauges = {
-            "antientropy_partitions_owned": status.owned,
-            "antientropy_partitions_incoming": status.incoming,
-            "antientropy_partitions_outgoing": status.outgoing,
-            "antientropy_partitions_lost": len(self._ring.roster.find_lost_partitions()),
-            "antientropy_handoff_blocked": int(bool(status.blocker)),
+            "kvstore_partitions_owned": status.owned,
+            "kvstore_partitions_incoming": status.incoming,
+            "kvstore_partitions_outgoing": status.outgoing,
+            "kvstore_partitions_lost": len(self._ring.roster.find_lost_partitions()),
+            "kvstore_handoff_blocked": int(bool(status.blocker)),
         }
         for name, value in gauges.items():
-            self._service.metrics.set(name, value, keyspace=self._service.keyspaces[0])
+            self._gossiper.metrics.set(name, value, keyspace=self._keyspace)
 
     def collect_samples(self) -> Iterable[Sample]:
         """Yield the metrics of the store, or nothing if it has been closed."""
         with suppress(StoreClosedError):
-            yield Sample("antientropy_rows", self._store.row_count)
-            yield Sample("antientropy_tombstones", self._store.tombstone_count)
-            yield Sample("antientropy_stored_bytes", self._store.stored_bytes)
-            yield Sample("antientropy_rows_rejected_total", self._store.rows_rejected)
+            yield Sample("kvstore_rows", self._store.row_count)
+            yield Sample("kvstore_tombstones", self._store.tombstone_count)
+            yield Sample("kvstore_stored_bytes", self._store.stored_bytes)
+            yield Sample("kvstore_rows_rejected_total", self._store.rows_rejected)

@@ -19,12 +19,11 @@ import xxhash
 from google.protobuf.message import DecodeError
 
 from antientropy.core.tokens import Buckets
-from antientropy.errors import ClusterError, PeerMessageError, StoreCorruptError, StoreFullError
+from antientropy.errors import PeerMessageError, StoreCorruptError, StoreFullError
 from antientropy.repair.membership import ReplicatedRange
 from antientropy.replica.indexed import in_thread
 from antientropy.stores.base import RowStore
 from antientropy.stores.enforcement import CLOSED_BUCKETS_KEY
-from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, EndpointView
 from gossiper_tools.kvstore.cluster import codec
 from gossiper_tools.kvstore.cluster.backups import CommitMarker
@@ -39,6 +38,8 @@ from gossiper_tools.kvstore.cluster.core.roster import (
     merge_peer_roster,
     prepare_merge,
 )
+from gossiper_tools.kvstore.errors import ClusterError
+from gossiper_tools.kvstore.v1 import cluster_pb2 as pb
 from peerkit.logs import get_logger
 from peerkit.tasks import shield_quietly
 
@@ -267,7 +268,7 @@ class Ring:
         Raises:
             StoreError: The roster could not be saved, and is unchanged.
         """
-        task = asyncio.create_task(self._update(change), name="antientropy roster")
+        task = asyncio.create_task(self._update(change), name="kvstore roster")
         self._commits.add(task)
         task.add_done_callback(self._commits.discard)
         await shield_quietly(task)

@@ -21,13 +21,13 @@ import numpy as np
 
 from antientropy.core.tokens import TokenRange
 from antientropy.core.tombstones import Versions, Watermarks, zero_versions
-from antientropy.errors import ClusterError
 from antientropy.repair.service import RepairService
 from antientropy.replica.indexed import in_thread
 from antientropy.stores.base import RowStore
 from gossiper_tools.kvstore.cluster.core.placement import PARTITION_RANGES, PARTITIONS
 from gossiper_tools.kvstore.cluster.core.roster import HOLDING_STATES, Roster
 from gossiper_tools.kvstore.cluster.ring import Ring
+from gossiper_tools.kvstore.errors import ClusterError
 from peerkit.logs import get_logger
 from peerkit.tasks import run_to_completion
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from dataclasses import fields
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from gossiper_tools.kvstore import limits
 from gossiper_tools.kvstore.cli import serve
 from gossiper_tools.kvstore.config import KvStoreConfig, load_config
+from gossiper_tools.nodetool import topology
 from peerkit.settings import SettingsError
 
 
@@ -97,3 +100,18 @@ def test_repair_settings_are_passed_to_the_service_and_the_scheduler(tmp_path: P
 def test_every_setting_is_an_option_of_serve() -> None:
     options = {parameter.name for parameter in serve.params}
     assert {field.name for field in fields(KvStoreConfig)} - options == {"gossip", "secret"}
+
+
+@pytest.mark.parametrize("setting", [{"replication_factor": 2.5}, {"replication_factor": 0}, {"data_dir": None}])
+def test_program_that_embeds_a_node_gets_one_clear_error_for_a_bad_setting(setting: dict[str, Any]) -> None:
+    with pytest.raises(SettingsError, match=next(iter(setting))):
+        KvStoreConfig(**{"data_dir": Path("data")} | setting)
+
+
+def test_data_directory_may_be_a_string() -> None:
+    data_dir: Any = "data"
+    assert KvStoreConfig(data_dir=data_dir).gossip_config().data_dir == Path("data", "gossip")
+
+
+def test_nodetool_accepts_the_same_replication_factors() -> None:
+    assert topology.REPLICATION_FACTOR_MAX == limits.REPLICATION_FACTOR_MAX

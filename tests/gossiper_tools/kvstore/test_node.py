@@ -54,9 +54,9 @@ async def test_node_serves_requests_and_counts_its_rows(tmp_path: Path) -> None:
             assert {row.key: row.deleted for row in rows} == {b"a": True, b"b": False, b"c": True}
             assert [row.key async for row in client.scan()] == [b"b"]
             series = dict(node.gossiper.metrics.snapshot())
-            assert (series["antientropy_rows"], series["antientropy_tombstones"]) == (3, 2)
-            assert series["antientropy_commits_total"] >= 3
-            assert series["antientropy_rows_rejected_total"] == series["antientropy_commit_failures_total"] == 0
+            assert (series["kvstore_rows"], series["kvstore_tombstones"]) == (3, 2)
+            assert series["kvstore_commits_total"] >= 3
+            assert series["kvstore_rows_rejected_total"] == series["kvstore_commit_failures_total"] == 0
         address = node.addresses.clients
     async with AsyncKeyValueClient(address) as client:
         with pytest.raises(UnreachableError):
@@ -123,7 +123,7 @@ async def test_malformed_requests_are_rejected_counted_and_logged_once(
     async with KvStoreNode(make_config(tmp_path)) as node:
         metrics = node.gossiper.metrics
         for listener, method in (
-            ("peers", "/antientropy.v1.RepairPeerService/Write"),
+            ("peers", "/kvstore.v1.ClusterService/Write"),
             ("peers", "/antientropy.v1.RepairPeerService/Compare"),
             ("clients", "/kvstore.v1.KeyValueService/Write"),
             ("peers", "/gossiper.v1.GossipAdminService/GetClusterView"),

@@ -46,7 +46,7 @@ async def test_repair_streams_missing_rows_and_updates_the_metrics(nodes: InProc
     assert final_update.state is RepairState.COMPLETED, final_update.message
     assert (final_update.statistics.rows_moved, final_update.statistics.rows_optimal) == (400, 400)
     series = dict(second.gossiper.metrics.snapshot())
-    assert series["antientropy_rows"] == second.store.row_count == 400
+    assert series["kvstore_rows"] == second.store.row_count == 400
     assert series['antientropy_rows_moved_total{keyspace="kv"}'] == 400
     assert all(summary.repaired_at is not None for summary in await second.sharded.repair_service.summarize(KEYSPACE))
     async with create_client(second) as client:

@@ -19,6 +19,8 @@ from antientropy.v1 import admin_pb2 as repair_admin_pb2
 from antientropy.v1 import repair_pb2
 from gossiper.testing import run
 from gossiper.v1 import admin_pb2 as gossip_admin_pb2
+from gossiper_tools.kvstore.v1 import admin_pb2 as ring_admin_pb2
+from gossiper_tools.kvstore.v1 import cluster_pb2
 from peerkit.rpc.admission import AdmissionInterceptor, Authorizer, require_admin
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
 from peerkit.tls.secret import KeyMaterial
@@ -151,10 +153,11 @@ def test_each_call_is_checked_once_per_interval_until_it_finishes() -> None:
     "service",
     [
         service.full_name
-        for module in (gossip_admin_pb2, repair_admin_pb2, repair_pb2)
+        for module in (gossip_admin_pb2, repair_admin_pb2, repair_pb2, ring_admin_pb2, cluster_pb2)
         for service in module.DESCRIPTOR.services_by_name.values()
     ]
-    + ["shop.v1.ShopAdminService", "shop.gossiper.v1.GossipAdminService", "gossiper.v1.GossipAdminService2"],
+    + ["shop.v1.ShopAdminService", "shop.gossiper.v1.GossipAdminService", "gossiper.v1.GossipAdminService2"]
+    + ["kvstore.v1.ShopAdminService"],
 )
 async def test_server_admits_an_operator_only_to_the_admin_services(caller: KeyPair, service: str) -> None:
     interceptor = AdmissionInterceptor(1, make_tls(), ["node"], Mock())
@@ -163,7 +166,7 @@ async def test_server_admits_an_operator_only_to_the_admin_services(caller: KeyP
     method = await interceptor.intercept_service(find, details)
     context = make_context(caller)
     context.read, context.peer_identities = AsyncMock(return_value=b"0"), lambda: [b"caller"]
-    if caller is OPERATOR and service.endswith("AdminService") and not service.startswith("shop"):
+    if caller is OPERATOR and service.endswith("AdminService") and "shop" not in service.lower():
         assert await method.stream_unary(None, context) is context
     else:
         with pytest.raises(grpc.aio.AbortError, match="role"):

@@ -34,7 +34,7 @@ from gossiper.v1 import admin_pb2, gossip_pb2
 from gossiper.wire import codec
 from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreNode
 from gossiper_tools.kvstore.cluster.ring import DIGEST_KEY
-from gossiper_tools.kvstore.v1 import kvstore_pb2
+from gossiper_tools.kvstore.v1 import cluster_pb2, kvstore_pb2
 from peerkit.rpc.channels import new_server
 
 pytestmark = pytest.mark.slow
@@ -51,6 +51,7 @@ SERVICES: Final = {
     "peers": (
         gossip_pb2.DESCRIPTOR.services_by_name["GossipService"],
         repair_pb2.DESCRIPTOR.services_by_name["RepairPeerService"],
+        cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"],
     ),
 }
 #: The methods that are not fuzzed, because they would stop the node or its gossip.

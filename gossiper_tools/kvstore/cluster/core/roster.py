@@ -71,9 +71,9 @@ from enum import IntEnum
 from functools import cached_property, lru_cache
 from typing import Final
 
-from antientropy.limits import REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
 from gossiper_tools.kvstore.cluster.core.placement import PARTITIONS, Candidate, assign_owners
 from gossiper_tools.kvstore.cluster.core.quorum import View
+from gossiper_tools.kvstore.limits import REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
 
 #: The number of holders that must list a new one. With two, either of them may be removed immediately afterward.
 SPONSORS: Final = 2

@@ -2,7 +2,7 @@
 
 A version consists of 48 bits of milliseconds since the epoch, followed by a 16-bit counter. A coordinator uses either
 its current time or the successor of the newest version that a majority has for the key, whichever is greater (see
-:mod:`gossiper_tools.kvstore.cluster.core.quorum`). A write therefore supersedes all writes acknowledged before it, regardless
+``quorum.py``). A write therefore supersedes all writes acknowledged before it, regardless
 of clock skew. As a consequence, a version can be ahead of the clock.
 """
 

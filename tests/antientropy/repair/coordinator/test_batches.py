@@ -9,12 +9,14 @@ import pytest
 from google.protobuf.message import Message
 from repair_cluster import FULL, Cluster, join_messages, memory_cluster, run_repair
 
-from antientropy import MemoryRowStore, RepairConfig, RepairState, ReplicatedRange, Row, TokenRange
+from antientropy import MemoryRowStore, RepairConfig, RepairState, Row, TokenRange
+from antientropy.repair.membership import ReplicatedRange
 from antientropy.repair.rpc.transport import CallError
 from antientropy.v1 import repair_pb2 as pb
 
 CONFIG = RepairConfig(version_at=int, version_time=float, purge_interval_seconds=3_600.0)
 Entry = pb.ValidateResponse.Range
+EQUAL = pb.ValidateResponse.OUTCOME_EQUAL
 
 
 @pytest.fixture
@@ -51,15 +53,26 @@ def read_repaired(cluster: Cluster) -> list[int]:
     ("entries", "watermarks"),
     [
         ([], None),
-        ([Entry()], None),
-        ([Entry()] * 3, None),
-        ([Entry(), Entry.FromString(b"\x08\x63")], None),
-        ([Entry(), Entry(confirmed_version=bytes(9))], None),
-        ([Entry()] * 2, pb.Watermarks(repaired=b"\x08")),
-        ([Entry()] * 2, pb.Watermarks(purged=bytes(3))),
-        ([Entry()] * 2, pb.Watermarks(repaired=b"\xff" * 9, purged=b"\xff" * 9)),
+        ([Entry(outcome=EQUAL)], None),
+        ([Entry(outcome=EQUAL)] * 3, None),
+        ([Entry(outcome=EQUAL), Entry.FromString(b"\x08\x63")], None),
+        ([Entry(outcome=EQUAL), Entry(outcome=EQUAL, confirmed_version=bytes(9))], None),
+        ([Entry(outcome=EQUAL)] * 2, pb.Watermarks(repaired=b"\x08")),
+        ([Entry(outcome=EQUAL)] * 2, pb.Watermarks(purged=bytes(3))),
+        ([Entry(outcome=EQUAL)] * 2, pb.Watermarks(repaired=b"\xff" * 9, purged=b"\xff" * 9)),
+        ([Entry()] * 2, None),
     ],
-    ids=["empty", "too few", "too many", "outcome", "long version", "truncated", "trailing bytes", "future purge"],
+    ids=[
+        "empty",
+        "too few",
+        "too many",
+        "outcome",
+        "long version",
+        "truncated",
+        "trailing bytes",
+        "future purge",
+        "no outcome",
+    ],
 )
 async def test_invalid_reply_to_validate_confirms_nothing_and_the_others_are_repaired(
     cluster: Cluster, entries: list[Entry], watermarks: pb.Watermarks | None
@@ -75,7 +88,7 @@ async def test_invalid_reply_to_validate_confirms_nothing_and_the_others_are_rep
 
 
 async def test_peer_cannot_bring_a_purge_forward_or_block_writes_with_excessive_watermarks(cluster: Cluster) -> None:
-    entry, watermarks = Entry(confirmed_version=b"\xff" * 8), pb.Watermarks(repaired=b"\xff" * 9)
+    entry, watermarks = Entry(outcome=EQUAL, confirmed_version=b"\xff" * 8), pb.Watermarks(repaired=b"\xff" * 9)
     replace_reply(cluster, "Validate", lambda: pb.ValidateResponse(ranges=[entry] * 2, watermarks=watermarks))
     await run_repair(cluster[0])
     for node in cluster.nodes:

@@ -26,13 +26,13 @@ from antientropy import (
     RepairMode,
     RepairOptions,
     RepairState,
-    ReplicatedRange,
     Row,
     TokenRange,
     limits,
 )
 from antientropy.core import tombstones
 from antientropy.core.tokens import bucket_of
+from antientropy.repair.membership import ReplicatedRange
 from antientropy.replica.indexed import EPOCH_KEY
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 

@@ -32,9 +32,7 @@ from antientropy import (
     RepairOptions,
     RepairState,
     RepairUpdate,
-    ReplicatedRange,
     Row,
-    SelectedRange,
     TokenRange,
     limits,
 )
@@ -42,6 +40,7 @@ from antientropy.core.index import Index
 from antientropy.core.tokens import BUCKET_RANGES, TOKEN_MAX, TokenSet, clip_ranges, overlapping_buckets
 from antientropy.core.tombstones import Watermarks, uniform_versions
 from antientropy.errors import PeerMessageError, StoreCorruptError
+from antientropy.repair.membership import ReplicatedRange, SelectedRange
 from antientropy.repair.participant.sessions import LeaseTable
 from antientropy.repair.rpc import codec
 from antientropy.replica.indexed import Replica

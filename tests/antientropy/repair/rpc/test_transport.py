@@ -17,8 +17,7 @@ from repair_peers import MessageFault
 
 from antientropy.repair.rpc.memory import MemoryPeerTransport, serve
 from antientropy.repair.rpc.transport import (
-    METHODS,
-    SERVICE_NAME,
+    REPAIR_SERVICE,
     CallError,
     GrpcPeerTransport,
     MethodKind,
@@ -315,18 +314,19 @@ async def test_handler_exception_becomes_unknown_status(harness: Harness) -> Non
 @pytest.mark.parametrize("harness", ["grpc"], indirect=True)
 async def test_malformed_request_is_rejected_and_reported_for_every_method(harness: Harness) -> None:
     assert harness.channel is not None
-    for method in METHODS.values():
+    for name, method in REPAIR_SERVICE.methods.items():
+        path = REPAIR_SERVICE.get_path(name)
         garbage: Any = b"\xff\xff"
         if method.kind is MethodKind.UNARY:
-            response: Any = harness.channel.unary_unary(method.path)(garbage, timeout=10)
+            response: Any = harness.channel.unary_unary(path)(garbage, timeout=10)
         elif method.kind is MethodKind.RESPONSE_STREAM:
-            response = harness.channel.unary_stream(method.path)(garbage, timeout=10).read()
+            response = harness.channel.unary_stream(path)(garbage, timeout=10).read()
         else:
-            response = harness.channel.stream_unary(method.path)(iter([garbage]), timeout=10)
+            response = harness.channel.stream_unary(path)(iter([garbage]), timeout=10)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await response
         assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert harness.malformed_reports == [f"/{SERVICE_NAME}/{name}" for name in METHODS]
+    assert harness.malformed_reports == list(map(REPAIR_SERVICE.get_path, REPAIR_SERVICE.methods))
     assert not harness.echo.sessions
 
 

@@ -6,8 +6,6 @@ import asyncio
 import shutil
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from dataclasses import replace
-from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -17,20 +15,18 @@ from sharded_nodes import KEYS, ShardedCluster, back_up, fails_with, in_cluster,
 
 from antientropy import (
     VALUE_BYTES_MAX,
-    ClusterError,
-    ConfigError,
     MemoryRowStore,
-    RepairConfig,
     Row,
     SchedulerSettings,
     StoreFullError,
     token_of,
 )
 from antientropy.repair.rpc.transport import CallError
-from antientropy.v1 import repair_pb2 as pb
-from gossiper import AsyncGossiper, GossipConfig
+from gossiper import AsyncGossiper
 from gossiper_tools.kvstore.cluster.core.placement import partition_of
-from gossiper_tools.kvstore.cluster.node import ShardedNode
+from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE
+from gossiper_tools.kvstore.errors import ClusterError, RequestError
+from gossiper_tools.kvstore.v1 import cluster_pb2 as pb
 
 KEY = KEYS[0]
 
@@ -45,9 +41,7 @@ def disable(cluster: ShardedCluster, method: str, *numbers: int, hang: bool = Fa
 
     with ExitStack() as stack:
         for number in numbers:
-            stack.enter_context(
-                patch.dict(cluster[number].repair_service.peer_service.cluster_handlers, {method: fail})
-            )
+            stack.enter_context(patch.dict(cluster[number].cluster_handler.handlers, {method: fail}))
         yield
 
 
@@ -300,7 +294,7 @@ async def test_replicas_that_hang_delay_only_the_keys_that_have_no_quorum(cluste
 @in_cluster
 async def test_reads_avoid_a_replica_that_is_only_somewhat_slow(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
-    handlers, slow_reads = cluster[2].repair_service.peer_service.cluster_handlers, []
+    handlers, slow_reads = cluster[2].cluster_handler.handlers, []
     read = handlers["Read"]
 
     async def read_slowly(request: object) -> Any:
@@ -571,25 +565,20 @@ async def test_invalid_write_has_no_effect(cluster: ShardedCluster, changes: Any
     assert cluster.stores[1].row_count == 0
 
 
-async def test_node_rejects_a_store_or_a_config_that_would_break_handoff(tmp_path: Path) -> None:
-    gossiper = AsyncGossiper(replace(GossipConfig.local(), data_dir=tmp_path))
-    with pytest.raises(ConfigError, match="value_bytes_max"):
-        ShardedNode(gossiper, MemoryRowStore(value_bytes_max=1_000))
-    with pytest.raises(ConfigError, match="version_at"):
-        ShardedNode(gossiper, MemoryRowStore(), config=RepairConfig(version_at=int))
-
-
 @in_cluster
 async def test_malformed_request_of_a_peer_is_rejected_in_full(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
     host_id, view = cluster.host_id(1), cluster[1].roster.views[0].digest
     row = pb.Rows(keys=[b"new"], versions=[2**63], values=[b""], deleted=[False])
-    write, read = pb.WriteRequest.Operation, pb.ReadRequest.Operation
+    write, read = pb.ReplicaWriteRequest.Operation, pb.ReplicaReadRequest.Operation
     requests = [
-        ("Write", pb.WriteRequest(host_id=cluster.host_id(2), operations=[write(view=view, rows=row)])),
-        ("Write", pb.WriteRequest(host_id=host_id)),
+        ("Write", pb.ReplicaWriteRequest(host_id=cluster.host_id(2), operations=[write(view=view, rows=row)])),
+        ("Write", pb.ReplicaWriteRequest(host_id=host_id)),
         *(
-            ("Write", pb.WriteRequest(host_id=host_id, operations=[write(view=view, rows=row), write(rows=rows)]))
+            (
+                "Write",
+                pb.ReplicaWriteRequest(host_id=host_id, operations=[write(view=view, rows=row), write(rows=rows)]),
+            )
             for rows in (
                 pb.Rows(),
                 pb.Rows(keys=[b"a"]),
@@ -597,11 +586,40 @@ async def test_malformed_request_of_a_peer_is_rejected_in_full(cluster: ShardedC
             )
         ),
         *(
-            ("Read", pb.ReadRequest(host_id=host_id, operations=[operation]))
-            for operation in (read(), read(keys=[b""]), read(kind=read.KIND_SCAN, last_partition=256))
+            ("Read", pb.ReplicaReadRequest(host_id=host_id, operations=[operation]))
+            for operation in (
+                read(kind=read.KIND_ROWS),
+                read(keys=[b"no kind"]),
+                read(kind=read.KIND_ROWS, keys=[b""]),
+                read(kind=read.KIND_SCAN, last_partition=256),
+            )
         ),
     ]
     for method, request in requests:
         with pytest.raises(CallError):
-            await cluster[1].repair_service.peer_service.unary(method, request, "peer")
+            await cluster[1].cluster_handler.unary(method, request, "peer")
     assert cluster.stores[1].get(b"new") is None
+
+
+@pytest.mark.parametrize("outcome", [0, 99], ids=["missing", "unknown"])
+@in_cluster
+async def test_result_without_a_known_outcome_is_no_acknowledgment(cluster: ShardedCluster, outcome: Any) -> None:
+    async def reply(request: pb.ReplicaWriteRequest) -> pb.OperationResults:
+        return pb.OperationResults(results=[pb.OperationResults.Result(outcome=outcome)] * len(request.operations))
+
+    await cluster.grow_and_fill(3)
+    with (
+        patch.dict(cluster[2].cluster_handler.handlers, Write=reply),
+        patch.dict(cluster[3].cluster_handler.handlers, Write=reply),
+        pytest.raises(RequestError, match="outcome"),
+    ):
+        await cluster[1].put(KEY, b"new")
+
+
+@in_cluster
+async def test_stopped_node_rejects_every_call_of_a_peer(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    await cluster[1].stop()
+    for name, method in CLUSTER_SERVICE.methods.items():
+        with pytest.raises(CallError, check=lambda error: error.code is grpc.StatusCode.UNAVAILABLE):
+            await cluster[1].cluster_handler.unary(name, method.request_type(), "peer")

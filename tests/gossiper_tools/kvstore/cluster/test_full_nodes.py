@@ -9,9 +9,10 @@ from unittest.mock import Mock, patch
 import pytest
 from sharded_nodes import KEYS, ShardedCluster, in_cluster
 
-from antientropy import ClusterError, StoreFullError
+from antientropy import StoreFullError
 from gossiper_tools.kvstore.cluster.core.placement import partition_of
 from gossiper_tools.kvstore.cluster.core.roster import PartitionState
+from gossiper_tools.kvstore.errors import ClusterError
 
 ROW_METHODS = ("write", "apply", "apply_batch")
 

@@ -9,9 +9,9 @@ from unittest.mock import patch
 import pytest
 from machines import Machines, on_machines
 
-from antientropy.errors import ClusterError, Reason
 from gossiper.testing import Fault, FaultKind
 from gossiper_tools.kvstore.cluster.node import ShardedNode
+from gossiper_tools.kvstore.errors import ClusterError, Reason
 
 KEY, VALUE = b"city", b"Paris"
 DROP = Fault(FaultKind.DROP)

@@ -15,12 +15,12 @@ from interleaving import Gate
 from repair_peers import make_compare_request
 from sharded_nodes import KEYS, ShardedCluster, fails_with, in_cluster, never_drain
 
-from antientropy import ClusterError, MemoryRowStore, RepairUpdate, Row
+from antientropy import MemoryRowStore, RepairUpdate, Row
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.repair.rpc.codec import write_range
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replica.watermarks import WatermarkStore
-from antientropy.v1 import repair_pb2 as pb
+from antientropy.v1.repair_pb2 import CompareResponse
 from gossiper_tools.kvstore.cluster.codec import decode_roster, encode_roster
 from gossiper_tools.kvstore.cluster.core.placement import PARTITION_RANGES, partition_of
 from gossiper_tools.kvstore.cluster.core.roster import WRITABLE_STATES, Member, PartitionState
@@ -28,6 +28,8 @@ from gossiper_tools.kvstore.cluster.core.versions import version_at
 from gossiper_tools.kvstore.cluster.exchange import RosterExchange
 from gossiper_tools.kvstore.cluster.node import ShardedNode
 from gossiper_tools.kvstore.cluster.ring import ROSTER_KEY
+from gossiper_tools.kvstore.errors import ClusterError
+from gossiper_tools.kvstore.v1 import cluster_pb2 as pb
 
 SESSION = 1
 
@@ -61,8 +63,8 @@ async def open_session(cluster: ShardedCluster, key: bytes) -> bool:
     """Request a session on node 2 for the partition of ``key``, in the name of node 1. Return True if it is opened."""
     request = make_compare_request(EMPTY_ROOT, SESSION, keyspace=cluster[2].keyspace, owner=cluster.endpoint(1))
     write_range(request, PARTITION_RANGES[partition_of(key)])
-    response = await cluster[2].repair_service.peer_service.unary("Compare", request, cluster.endpoint(1))
-    assert isinstance(response, pb.CompareResponse)
+    response = await cluster[2].cluster_handler.unary("Compare", request, cluster.endpoint(1))
+    assert isinstance(response, CompareResponse)
     return not response.HasField("rejection")
 
 
@@ -75,15 +77,15 @@ def intercept_last_exchanges(
     cluster: ShardedCluster, action: Callable[[pb.ExchangeRosterRequest], None]
 ) -> AbstractContextManager[object]:
     """Call ``action`` before node 1 handles each roster that node 2 sends after it has handed everything off."""
-    service = cluster[1].repair_service.peer_service
-    handle = service.cluster_handlers["ExchangeRoster"]
+    handlers = cluster[1].cluster_handler.handlers
+    handle = handlers["ExchangeRoster"]
 
     async def intercept(request: pb.ExchangeRosterRequest) -> object:
         if not any(decode_roster(request.roster).members[cluster.host_id(2)].partitions):
             action(request)
         return await handle(request)
 
-    return patch.dict(service.cluster_handlers, ExchangeRoster=intercept)
+    return patch.dict(handlers, ExchangeRoster=intercept)
 
 
 # --- releasing a partition ---
@@ -139,7 +141,7 @@ async def test_repair_does_not_count_if_the_store_turns_out_to_be_a_backup_meanw
         request = pb.ExchangeRosterRequest(
             keyspace=node.keyspace, host_id=entry.host_id, caller=cluster.host_id(1), roster=later_roster
         )
-        await node.repair_service.peer_service.unary("ExchangeRoster", request, cluster.endpoint(1))
+        await node.cluster_handler.unary("ExchangeRoster", request, cluster.endpoint(1))
         gate.let_one_pass()
         await asyncio.sleep(5)
         assert cluster.stores[2].get(key) == cluster.truth[key], "the rows should be kept until the next repair"

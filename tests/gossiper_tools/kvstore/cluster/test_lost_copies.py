@@ -13,10 +13,11 @@ from unittest.mock import patch
 import pytest
 from machines import Machines, on_machines
 
-from antientropy import ClusterError, LmdbRowStore, RequestError, Row
-from antientropy.errors import Reason, StoreFullError
+from antientropy import LmdbRowStore, Row
+from antientropy.errors import StoreFullError
 from gossiper import GossipError
 from gossiper_tools.kvstore.cluster.core.versions import version_at
+from gossiper_tools.kvstore.errors import ClusterError, Reason, RequestError
 
 KEY, VALUE = b"city", b"Paris"
 MARKER = "gossip/rows.commit"

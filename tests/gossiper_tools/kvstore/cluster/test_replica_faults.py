@@ -11,10 +11,12 @@ from unittest.mock import patch
 import pytest
 from machines import REQUEST_TIMEOUT_SECONDS, Machines, on_machines
 
-from antientropy import MemoryRowStore, RequestError, Row
-from antientropy.errors import Reason, StoreFullError
-from antientropy.limits import QUEUED_BYTES_MAX, VALUE_BYTES_MAX
+from antientropy import MemoryRowStore, Row
+from antientropy.errors import StoreFullError
+from antientropy.limits import VALUE_BYTES_MAX
 from gossiper_tools.kvstore.cluster.core.versions import version_at
+from gossiper_tools.kvstore.errors import Reason, RequestError
+from gossiper_tools.kvstore.limits import QUEUED_BYTES_MAX
 
 KEY, VALUE = b"city", b"Paris"
 
@@ -107,7 +109,7 @@ async def test_node_with_a_full_disk_coordinates_and_serves_reads_but_is_not_rea
             await nodes[1].put(KEY, b"Rome")
     await nodes[1].put(KEY, b"Oslo")
     await nodes.settle()
-    assert dict(nodes[1].gossiper.metrics.snapshot())["antientropy_commit_failures_total"] >= 2
+    assert dict(nodes[1].gossiper.metrics.snapshot())["kvstore_commit_failures_total"] >= 2
 
 
 @on_machines

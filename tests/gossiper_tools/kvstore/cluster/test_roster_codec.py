@@ -8,12 +8,14 @@ from typing import Any
 import pytest
 from sharded_nodes import ShardedCluster, in_cluster
 
-from antientropy.errors import ClusterError, PeerMessageError
-from antientropy.limits import METADATA_ENTRY_BYTES_MAX, REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
+from antientropy.errors import PeerMessageError
+from antientropy.limits import METADATA_ENTRY_BYTES_MAX
 from antientropy.repair.rpc.transport import CallError
-from antientropy.v1 import repair_pb2 as pb
 from gossiper_tools.kvstore.cluster.codec import decode_roster, encode_roster
 from gossiper_tools.kvstore.cluster.core.roster import Member, Roster
+from gossiper_tools.kvstore.errors import ClusterError
+from gossiper_tools.kvstore.limits import REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
+from gossiper_tools.kvstore.v1 import cluster_pb2 as pb
 
 MEMBER = Member(
     host_id="a",
@@ -74,7 +76,7 @@ def test_largest_roster_fits_into_the_store_and_a_larger_one_is_rejected() -> No
 @in_cluster
 async def test_request_for_another_node_or_from_a_removed_one_changes_nothing(cluster: ShardedCluster) -> None:
     await cluster.start(1)
-    node, handler = cluster[1], cluster[1].repair_service.peer_service
+    node, handler = cluster[1], cluster[1].cluster_handler
     valid = {"keyspace": node.keyspace, "host_id": cluster.host_id(1), "caller": "a", "roster": encode_roster(ROSTER)}
     before = node.roster
     for change in ({"keyspace": "other"}, {"host_id": cluster.host_id(2)}, {"caller": "b"}):
@@ -98,7 +100,7 @@ async def test_member_rejects_a_valid_roster_that_would_make_its_own_too_large(c
         keyspace=node.keyspace, host_id=cluster.host_id(1), caller="h0", roster=encode_roster(Roster(7, others, {}, 3))
     )
     with pytest.raises(CallError, match="most"):
-        await node.repair_service.peer_service.unary("ExchangeRoster", request, "test")
+        await node.cluster_handler.unary("ExchangeRoster", request, "test")
     assert list(node.roster.members) == [cluster.host_id(1)]
 
 
@@ -106,7 +108,7 @@ async def send_roster(cluster: ShardedCluster, roster: Roster) -> None:
     request = pb.ExchangeRosterRequest(
         keyspace=cluster[1].keyspace, host_id=cluster.host_id(1), caller="a", roster=encode_roster(roster)
     )
-    await cluster[1].repair_service.peer_service.unary("ExchangeRoster", request, "test")
+    await cluster[1].cluster_handler.unary("ExchangeRoster", request, "test")
 
 
 @in_cluster

@@ -9,9 +9,10 @@ from unittest.mock import patch
 import pytest
 from machines import Machines, on_machines
 
-from antientropy import ClusterError, RepairOptions
+from antientropy import RepairOptions
 from antientropy.errors import StoreFullError
 from gossiper_tools.kvstore.cluster.handoff import Handoff
+from gossiper_tools.kvstore.errors import ClusterError
 
 pytestmark = pytest.mark.slow
 

@@ -4,24 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from dataclasses import replace
-from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
 from sharded_nodes import KEYS, ShardedCluster, back_up, fails_with, in_cluster
 
-from antientropy import ClusterError, ConfigError, MemoryRowStore, Row, SchedulerSettings
+from antientropy import MemoryRowStore, Row, SchedulerSettings
 from antientropy.errors import StoreCorruptError
 from antientropy.repair.coordinator.session import RepairSession
-from antientropy.repair.rpc.memory import SERVICE_NAME
-from gossiper import AsyncGossiper, GossipConfig, LifecycleError, PublishError
+from antientropy.repair.rpc.transport import REPAIR_SERVICE
+from gossiper import LifecycleError, PublishError
 from gossiper.limits import METADATA_BYTES_MAX
 from gossiper_tools.kvstore.cluster.core.placement import PARTITIONS, Candidate, assign_owners, partition_of
 from gossiper_tools.kvstore.cluster.core.roster import PartitionState
 from gossiper_tools.kvstore.cluster.core.versions import version_at
-from gossiper_tools.kvstore.cluster.node import ShardedNode
+from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE
+from gossiper_tools.kvstore.errors import ClusterError
 
 
 @in_cluster
@@ -65,7 +64,7 @@ async def test_growing_from_three_to_six_nodes_takes_few_calls(cluster: ShardedC
         await cluster.start(4, 5, 6)
         await cluster.settle()
     services = [arguments[2] for arguments, _ in call.call_args_list + stream.call_args_list]
-    assert 0 < services.count(SERVICE_NAME) <= 600
+    assert 0 < services.count(REPAIR_SERVICE.name) + services.count(CLUSTER_SERVICE.name) <= 600
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
@@ -531,17 +530,6 @@ async def test_store_that_does_not_belong_to_the_node_is_rejected(cluster: Shard
     cluster.stores[1].write_metadata("roster", b"\xff")
     with pytest.raises(StoreCorruptError, match="roster"):
         await cluster.start(1)
-
-
-async def test_bad_arguments_get_one_clear_error(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="data_dir"):
-        ShardedNode(AsyncGossiper(GossipConfig.local()), MemoryRowStore())
-    gossiper = AsyncGossiper(replace(GossipConfig.local(), data_dir=tmp_path))
-    with pytest.raises(ConfigError, match="replication_factor"):
-        ShardedNode(gossiper, MemoryRowStore(), replication_factor=0)
-    async with gossiper:
-        with pytest.raises(LifecycleError, match="started"):
-            ShardedNode(gossiper, MemoryRowStore())
 
 
 async def start_three_sites(cluster: ShardedCluster) -> None:

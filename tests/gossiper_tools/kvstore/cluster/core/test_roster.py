@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from antientropy.limits import REMOVED_MEMBERS_MAX
 from gossiper_tools.kvstore.cluster.core.placement import PARTITIONS, Candidate, assign_owners
 from gossiper_tools.kvstore.cluster.core.roster import (
     HOLDING_STATES,
@@ -31,6 +30,7 @@ from gossiper_tools.kvstore.cluster.core.roster import (
     prepare_merge,
     take_over_placement,
 )
+from gossiper_tools.kvstore.limits import REMOVED_MEMBERS_MAX
 
 NONE, ENROLLING, FILLING, COMPLETE, DRAINING = PartitionState
 

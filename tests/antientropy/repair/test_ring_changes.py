@@ -1,7 +1,4 @@
-"""Repair with an application's own membership, whose token ranges change hands and may cut through buckets.
-
-The tests that move ranges follow the recipe in docs/repair.md, with the callback that the guide shows.
-"""
+"""Repair and purging on a ring of many ranges, which change hands."""
 
 from __future__ import annotations
 
@@ -9,36 +6,17 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import groupby
-from typing import Any
 
 import pytest
-from pages import find_example
 from repair_cluster import memory_cluster, run_repair
 from token_ring import TokenRing, compute_ring, find_range, make_keys, token_ring
 
-from antientropy import (
-    MemoryRowStore,
-    RepairOptions,
-    RepairState,
-    ReplicatedRange,
-    SelectedRange,
-    TokenRange,
-)
+from antientropy import MemoryRowStore, RepairOptions, RepairState, TokenRange
 from antientropy.core.rows import RowDigests
 from antientropy.core.tombstones import REPAIRED_WATERMARK_KEY, encode_versions
+from antientropy.repair.membership import ReplicatedRange, SelectedRange
 from antientropy.stores.memory import MemoryReader
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
-
-
-async def hand_off(ring: TokenRing) -> list[str]:
-    """Run the guide's example on every node that has tokens, and return the outcomes that are not complete."""
-    namespace: dict[str, Any] = {}
-    exec(find_example("repair.md", "def hand_off"), namespace)
-    ring.clock.offset_seconds += 7_200
-    services = [ring.services[endpoint] for endpoint in ring.tokens if endpoint in ring.services]
-    outcomes = [await namespace["hand_off"](service, "kv", ring.release) for service in services]
-    await ring.purge()
-    return [outcome.message for outcome in outcomes if outcome.state is not RepairState.COMPLETED]
 
 
 async def write_delete_and_purge(ring: TokenRing) -> None:
@@ -98,7 +76,7 @@ async def test_takeover_survives_an_incomplete_repair_and_a_restart(has_purged: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("node_count", "joining", "leaving"), [(6, 1, 0), (3, 3, 3), (3, 3, 0), (5, 0, 2)])
-async def test_recipe_moves_every_row_to_exactly_its_owners(node_count: int, joining: int, leaving: int) -> None:
+async def test_handoff_moves_every_row_to_exactly_its_owners(node_count: int, joining: int, leaving: int) -> None:
     async with token_ring(node_count, 4) as ring:
         await write_delete_and_purge(ring)
         await ring.add(joining)
@@ -106,18 +84,9 @@ async def test_recipe_moves_every_row_to_exactly_its_owners(node_count: int, joi
             ring.decommission(endpoint)
         ring.write(make_keys(600, 700))
         ring.write(make_keys(500, 550), delete=True)
-        assert not await hand_off(ring)
+        assert not await ring.run_round(hands_off=True)
         assert ring.audit() == {}
         await check_deletes_are_purged(ring)
-
-
-@pytest.mark.slow
-async def test_rows_are_stranded_without_the_recipe() -> None:
-    async with token_ring(3, 4, keeps_previous_replicas=False) as ring:
-        ring.write(make_keys(0, 600))
-        await ring.add(6)
-        assert not await ring.run_round()
-        assert ring.audit().keys() == {"missing", "misplaced"}
 
 
 @pytest.mark.slow
@@ -127,10 +96,10 @@ async def test_previous_replica_that_is_down_is_kept_until_it_has_handed_over_it
         ring.write(make_keys(300, 600), skip=["n1:1", "n2:1"])
         await ring.stop("n0:1")
         await ring.add(3)
-        assert await hand_off(ring)
+        assert await ring.run_round(hands_off=True)
         assert all("n0:1" in part.replicas for part in ring.parts)
         await ring.start("n0:1")
-        assert not await hand_off(ring)
+        assert not await ring.run_round(hands_off=True)
         assert ring.audit() == {}
 
 
@@ -140,13 +109,13 @@ async def test_dead_replica_blocks_purging_until_an_operator_removes_it() -> Non
         await ring.stop("n3:1")
         ring.write(make_keys(0, 100), delete=True)
         for _ in range(3):
-            assert await hand_off(ring)
+            assert await ring.run_round(hands_off=True)
         blocked = [
             key for key in make_keys(0, 100) if "n3:1" in find_range(ring.owners, ring.written[key].token).replicas
         ]
         assert ring.count_tombstones() >= 2 * len(blocked) > 0
         await ring.remove_dead("n3:1")
-        assert not await hand_off(ring)
+        assert not await ring.run_round(hands_off=True)
         await check_deletes_are_purged(ring)
 
 
@@ -155,27 +124,12 @@ async def test_range_that_returns_after_it_was_dropped_resurrects_nothing() -> N
     async with token_ring(3, 4) as ring:
         await write_delete_and_purge(ring)
         await ring.add(2)
-        assert not await hand_off(ring)
+        assert not await ring.run_round(hands_off=True)
         await check_deletes_are_purged(ring)
         for endpoint in ("n3:1", "n4:1"):
             ring.decommission(endpoint)
         ring.write(make_keys(600, 700))
-        assert not await hand_off(ring)
-        assert ring.audit() == {}
-
-
-@pytest.mark.slow
-async def test_ranges_that_cut_buckets_move_and_keep_only_the_tombstones_of_those_buckets() -> None:
-    async with token_ring(4, 8, cuts_buckets=True) as ring:
-        ring.write(make_keys(0, 600))
-        ring.write(make_keys(0, 300), delete=True)
-        for _ in range(2):
-            assert not await ring.run_round()
-        boundaries = {token >> 56 for tokens in ring.tokens.values() for token in tokens}
-        kept = [row for row in ring.written.values() if row.deleted and row.token >> 56 in boundaries]
-        assert 0 < ring.count_tombstones() <= 3 * len(kept)
-        await ring.add(2)
-        assert not await hand_off(ring)
+        assert not await ring.run_round(hands_off=True)
         assert ring.audit() == {}
 
 
@@ -184,7 +138,7 @@ async def test_ranges_that_cut_buckets_move_and_keep_only_the_tombstones_of_thos
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tokens_per_node", [1, 16, 256])
-async def test_equal_replicas_take_two_round_trips_and_read_no_rows_once_the_range_ends_are_known(
+async def test_equal_replicas_take_two_round_trips_and_read_no_rows(
     tokens_per_node: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rows_read, calls, digests = 0, Counter[tuple[str, str]](), MemoryReader.digests
@@ -199,7 +153,7 @@ async def test_equal_replicas_take_two_round_trips_and_read_no_rows_once_the_ran
         if crossing.is_request:
             calls[crossing.destination, crossing.method] += 1
 
-    async with token_ring(6, tokens_per_node, cuts_buckets=True) as ring:
+    async with token_ring(6, tokens_per_node) as ring:
         ring.write(make_keys(0, 6_000))
         await ring.restart(ring.services)
         monkeypatch.setattr(MemoryReader, "digests", count_rows)
@@ -266,11 +220,20 @@ async def test_lost_confirmation_delays_the_purge_by_one_repair() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_ahead", [True, False], ids=["peer knows one more node", "peer knows one node less"])
 async def test_disputed_ranges_are_named_and_all_others_are_repaired(is_ahead: bool) -> None:
-    async with token_ring(6, 8, cuts_buckets=True) as ring:
+    async with token_ring(6, 8) as ring:
         ring.write(make_keys(0, 1_500), skip=["n1:1"])
         shared = [part for part in ring.parts if {"n0:1", "n1:1"} <= set(part.replicas)]
         other_ring = compute_ring(
-            ring.tokens | {"n9:1": [shared[0].token_range.last - 1]}
+            ring.tokens
+            | {
+                "n9:1": [
+                    next(
+                        part.token_range.last - 2**56
+                        for part in shared
+                        if part.token_range.last - part.token_range.first > 2**56
+                    )
+                ]
+            }
             if is_ahead
             else {endpoint: tokens for endpoint, tokens in ring.tokens.items() if endpoint != "n5:1"}
         )
@@ -280,7 +243,7 @@ async def test_disputed_ranges_are_named_and_all_others_are_repaired(is_ahead: b
         async def record(ranges: Sequence[SelectedRange]) -> None:
             repaired.extend(ranges)
 
-        last = await ring.repair("n0:1", on_repaired=record)
+        last = await ring.synchronize("n0:1", record, primary_only=False)
         assert last.state is RepairState.PARTIAL
         assert re.search(r"tokens .*n1:1 .*ring has changed", last.message)
         disputed: list[TokenRange] = []
@@ -334,6 +297,18 @@ async def test_requested_tokens_that_are_not_held_are_skipped_and_mentioned() ->
         assert last.state is RepairState.COMPLETED
         assert "requested" in last.message
         assert ring.audit() == {}
+
+
+async def test_repair_of_a_range_that_cuts_a_bucket_keeps_the_tombstones_of_that_bucket() -> None:
+    async with token_ring(3, 1) as ring:
+        ring.write(make_keys(0, 600), delete=True)
+        last = sorted(row.token for row in ring.written.values())[300]
+        for _ in range(2):
+            ring.clock.offset_seconds += 7_200
+            await ring.repair("n0:1", RepairOptions(token_ranges=(TokenRange(0, last),)))
+            await ring.purge()
+        kept = [row for row in ring.written.values() if row.token >> 56 >= last >> 56]
+        assert ring.count_tombstones() == 3 * len(kept)
 
 
 async def test_sole_replica_purges_its_tombstones() -> None:
