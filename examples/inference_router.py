@@ -15,8 +15,7 @@ from typing import Any
 import grpc.aio
 from fastapi import Body, FastAPI, HTTPException
 
-from antientropy import Channels
-from gossiper import AsyncGossiper
+from gossiper import AsyncGossiper, Channels
 
 gossiper = AsyncGossiper("llm")
 

@@ -208,7 +208,7 @@ class Channels:
         options: Additional gRPC options, without the ``grpc.`` prefix.
 
     Example:
-        >>> from antientropy import Channels
+        >>> from gossiper import Channels
         >>> async def ping(channels: Channels, endpoint: str) -> bytes:
         ...     def send(channel, seconds):
         ...         return channel.unary_unary("/shop.Shop/Ping")(b"", timeout=seconds)
