@@ -113,6 +113,13 @@ def test_image_installs_extras_that_exist() -> None:
     assert set(extras.split(",")) <= set(project["optional-dependencies"])
 
 
+def test_image_is_built_from_every_directory_of_the_wheel() -> None:
+    """The build skips a missing directory without an error."""
+    wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
+    copied = re.findall(r"(?m)^!(.*)", (DEPLOY / "Dockerfile.dockerignore").read_text())
+    assert set(wheel["only-include"]) <= set(copied)
+
+
 def test_nodes_in_kubernetes_find_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     service = MANIFESTS["Service"]
     argv = [word.replace("$(POD_NAME)", "kvstore-1").replace("$(POD_NAMESPACE)", "shop") for word in CONTAINER["args"]]

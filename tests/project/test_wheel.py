@@ -179,12 +179,14 @@ def newest(install: Install) -> Installation:
     return install("highest")
 
 
-def test_wheel_contains_only_the_expected_packages(wheel: Path) -> None:
+def test_wheel_contains_only_the_packages_and_their_proto_files(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = {name for name in archive.namelist() if ".dist-info/" not in name}
         assert any(name.endswith(".dist-info/licenses/LICENSE") for name in archive.namelist())
     sources = [path for package in PACKAGES for path in (ROOT / package).rglob("*") if path.is_file()]
-    assert names == {path.relative_to(ROOT).as_posix() for path in sources if path.suffix != ".pyc"}
+    protos = {name.replace("_pb2.py", ".proto") for name in names if name.endswith("_pb2.py")}
+    assert "gossiper/v1/gossip.proto" in protos
+    assert names == protos | {path.relative_to(ROOT).as_posix() for path in sources if path.suffix != ".pyc"}
     assert {f"{package}/py.typed" for package in PACKAGES} <= names
 
 
