@@ -47,6 +47,16 @@ def test_relative_links_resolve(name: str) -> None:
     assert broken == []
 
 
+@pytest.mark.parametrize("name", ["README.md", "docs/how-it-works.md"])
+def test_page_links_to_the_code_of_the_three_mechanisms(name: str) -> None:
+    linked = set(re.findall(r"\]\((?:\.\./)?(\S+?\.py)\)", read_prose(ROOT / name)))
+    assert {
+        "gossiper/core/exchange/digests.py",
+        "gossiper/core/detection/phi.py",
+        "antientropy/core/merkle.py",
+    } <= linked
+
+
 def test_navigation_reaches_every_page() -> None:
     navigation = tomllib.loads((ROOT / "docs" / "site" / "zensical.toml").read_text())["project"]["nav"]
     reached = {docs.PAGES / file for file in re.findall(r"[\w/-]+\.md", str(navigation))}
