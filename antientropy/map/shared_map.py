@@ -153,7 +153,7 @@ class _MapBase(Mapping[str, Any]):
     async def _run(self, gossiper: AsyncGossiper) -> AsyncIterator[None]:
         path = self._path
         if path is not None:
-            path = gossiper._supervisor.locate(path)  # noqa: SLF001 - internal to the library
+            path = gossiper.environment.locate(path)
         self._watchers, self._callback_tasks = WeakSet(), []  # They belong to the event loop of the previous start.
         replicator = self._replicator = MapReplicator(gossiper, self._name, path, self._clock, self._notify)
         _replicators[self._gossiper_id, self._name] = replicator

@@ -73,11 +73,13 @@ class _Keyspaces:
 
     @asynccontextmanager
     async def _run(self, member: AsyncGossiper) -> AsyncIterator[None]:
-        service = self._service
-        if service is None:  # A member of gossiper.testing has no gRPC server.
-            transport: Any = member._runner.transport  # noqa: SLF001 - internal to the library
-            service = self._create_service(memory.MemoryPeerTransport(transport.network, member.endpoint))
-            memory.serve(transport.network, member.endpoint, service.peer_service)
+        if (network := member.environment.memory_network) is not None:  # No gRPC server has created the service.
+            service = self._create_service(memory.MemoryPeerTransport(network, member.endpoint))
+            memory.serve(network, member.endpoint, service.peer_service)
+        elif self._service is not None:
+            service = self._service
+        else:
+            raise LifecycleError("a replicator needs a member with the gRPC transport or a MemoryTransport")
         async with service:
             remove_metrics = member.metrics.add_source(service.metrics.samples, TEXTS)
             try:
@@ -159,8 +161,8 @@ class _ReplicatorBase(Generic[G]):
     @asynccontextmanager
     async def _run(self, member: AsyncGossiper) -> AsyncIterator[None]:
         service, keyspace = self._keyspaces.get_service(), self._keyspace
-        application, clock = service.applications[keyspace], member._runner.clock  # noqa: SLF001 - virtual in tests
-        shared = SharedStatus(member, keyspace, self._interval_seconds, lambda: clock().wall)
+        application = service.applications[keyspace]
+        shared = SharedStatus(member, keyspace, self._interval_seconds, member.environment.wall_clock)
         service.statuses[keyspace] = shared
         triggers = RepairTriggers(member, keyspace, shared, partial(service.repair, keyspace))
         sender = self._sender = PushSender(member, keyspace, self._written, shared, service.metrics)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final, cast
 from gossiper.config import GossipConfig
 from gossiper.errors import LifecycleError, NotRunningError
 from gossiper.member.direct_calls import attaching_to
+from gossiper.member.environment import Environment
 from gossiper.member.incarnation import Incarnation, Stage
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
 from gossiper.member.registrations import Job, Registrations
@@ -50,7 +51,6 @@ class Supervisor:
         current: The incarnation of the last start. Before the first, it is one that never runs.
         quiet_keys: The keys whose changes are never pushed, at the request of attachments.
         stop_count: How often the application has called ``stop``.
-        locate: A function that returns the path to use for one of the application's. Only a sandbox changes it.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Supervisor:
         self.config, self.metrics = config, metrics
         self.loop = ProtocolLoop(own_thread=own_thread)
         self.registrations = Registrations()
-        self.locate: Callable[[Path], Path] = Path
+        self._locate: Callable[[Path], Path] = Path
         self._transport, self._clock = transport, clock
         self._subscribe, self._add_admin_service = subscribe, add_admin_service
         self.quiet_keys: tuple[str, ...] = ()
@@ -80,6 +80,16 @@ class Supervisor:
     def credentials(self) -> Tls | None:
         """The credentials. They are loaded once, because a server may drop its privileges before the start."""
         return self.config.credentials()
+
+    def describe_environment(self) -> Environment:
+        """Return the network, the clock and the files of the last start."""
+        network = None
+        if self._transport is not None:
+            from gossiper.transport.memory import MemoryTransport  # noqa: PLC0415 - only tests need it
+
+            if isinstance(self._transport, MemoryTransport):
+                network = self._transport.network
+        return Environment(network, lambda: self._clock().wall, self._locate)
 
     def _build_incarnation(self, config: GossipConfig) -> Incarnation:
         tls = None
@@ -175,14 +185,14 @@ class Supervisor:
 
     def _replace_current(self, sandbox: Sandbox | None) -> Incarnation:
         if sandbox is None:
-            if self.locate is not Path:  # A thread that outlives the tests would write to the real maps.
+            if self._locate is not Path:  # A thread that outlives the tests would write to the real maps.
                 raise LifecycleError("this gossiper has run in an isolated test, so it cannot join its real cluster")
             self.current = self._build_incarnation(self.config)
             if self._transport is None:
                 Sandbox.outsiders.add(self.current.runner)
             return self.current
         cluster = sandbox.find_cluster(self.config.cluster_name)
-        self.locate = cluster.locate
+        self._locate = cluster.locate
         if self._transport is not None:  # A test cluster isolates and stops its own members.
             self.current = self._build_incarnation(self.config)
             return self.current

@@ -1,0 +1,26 @@
+"""Gives the attachments of ``antientropy`` the network, the clock and the files that a test has replaced."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from peerkit.rpc.fake_network import MemoryNetwork
+
+
+@dataclass(frozen=True, slots=True)
+class Environment:
+    """The surroundings of a member during one start.
+
+    Attributes:
+        memory_network: The network of a member that has a ``MemoryTransport``, and thus no gRPC server. Otherwise None.
+        wall_clock: A function that returns the member's time in seconds since the epoch. It may be virtual.
+        locate: A function that returns the path to use for one of the application's. Only a sandbox changes it.
+    """
+
+    memory_network: MemoryNetwork | None
+    wall_clock: Callable[[], float]
+    locate: Callable[[Path], Path]
