@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import tracemalloc
 from collections.abc import AsyncIterator, Iterator, Sequence
+from os.path import samestat
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -123,6 +125,20 @@ async def test_failed_backup_does_not_look_complete(
     assert await run(source, "backup", "-") != 0
     path.write_bytes(capsysbinary.readouterr().out)
     assert await run(source, "restore", path, "--resume") == 1
+
+
+async def test_backup_is_synced_before_it_gets_its_name(
+    source: KvStoreNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a power failure, the name would otherwise belong to a truncated file, or be lost."""
+    path = tmp_path / "backup"
+    syncs: list[tuple[os.stat_result, bool]] = []
+    monkeypatch.delattr("fcntl.F_FULLFSYNC", raising=False)  # macOS would use it instead of fsync.
+    monkeypatch.setattr(os, "fsync", lambda descriptor: syncs.append((os.fstat(descriptor), path.exists())))
+    assert await run(source, "backup", path) == 0
+    file, directory = path.stat(), tmp_path.stat()
+    assert (file.st_size, False) in [(stat.st_size, is_named) for stat, is_named in syncs if samestat(stat, file)]
+    assert any(is_named for stat, is_named in syncs if samestat(stat, directory))
 
 
 @pytest.mark.slow
