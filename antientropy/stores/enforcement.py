@@ -75,60 +75,23 @@ class EnforcedWatermarks:
         return EnforcedWatermarks({**self._metadata, name: value}.get) if name in self._metadata else self
 
     def encode_purge(self, purge_watermarks: NDArray[np.uint64]) -> tuple[str, bytes]:
-        """Return the metadata entry that a purge must write before it removes a tombstone.
-
-        Args:
-            purge_watermarks: The requested purge watermark of each bucket. Shape (256,), dtype uint64.
-
-        Returns:
-            The name and the value of the entry. Each bucket gets the higher of its current and requested watermarks.
-        """
+        """Return the metadata entry that a purge writes before it removes a tombstone. It lowers no watermark."""
         return PURGE_WATERMARK_KEY, encode_versions(np.maximum(purge_watermarks, self.purge_watermarks))
 
     def get_write_fence(self, token: int) -> int:
-        """Return the lowest version that the store accepts for a non-repair write at a token.
-
-        Args:
-            token: The token of a row.
-
-        Returns:
-            The higher of the write fence and the purge watermark of the token's bucket.
-        """
+        """Return the lowest version of a non-repair write: the higher of the write fence and the purge watermark."""
         return self._fence_by_bucket[token >> BUCKET_SHIFT]
 
     def is_fenced(self, token: int, version: int) -> bool:
-        """Check whether a new write is too old to be stored.
-
-        Args:
-            token: The token of the row.
-            version: The version of the row.
-
-        Returns:
-            True if `version` is below :meth:`get_write_fence`.
-        """
+        """Return True if a new write is too old to be stored."""
         return version < self._fence_by_bucket[token >> BUCKET_SHIFT]
 
     def is_closed(self, token: int) -> bool:
-        """Check whether the store rejects all non-repair writes at a token.
-
-        Args:
-            token: The token of a row.
-
-        Returns:
-            True if the token's bucket is closed.
-        """
+        """Return True if the token's bucket rejects all non-repair writes."""
         return self._closed_by_bucket[token >> BUCKET_SHIFT]
 
     def is_expired(self, token: int, version: int) -> bool:
-        """Check whether a tombstone may be purged.
-
-        Args:
-            token: The token of the tombstone.
-            version: The version of the tombstone.
-
-        Returns:
-            True if `version` is below the purge watermark of the token's bucket.
-        """
+        """Return True if a tombstone is below the purge watermark of its bucket, so that it may be purged."""
         return version < self._purge_by_bucket[token >> BUCKET_SHIFT]
 
 

@@ -312,7 +312,7 @@ _BATCH_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 class LmdbReader(RowReader):
-    """A :class:`~antientropy.RowReader` that wraps an LMDB read transaction.
+    """A reader that wraps an LMDB read transaction.
 
     Read transactions are not tied to a thread, because py-lmdb uses MDB_NOTLS, but two threads must not use one
     concurrently. Each batch is therefore read under a lock, and no cursor is kept between batches.

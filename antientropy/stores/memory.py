@@ -12,7 +12,6 @@ from antientropy.core.rows import Row
 from antientropy.core.tokens import TokenRange
 from antientropy.limits import VALUE_BYTES_MAX
 from antientropy.stores.base import RowHeader, RowReader, RowStore
-from antientropy.stores.enforcement import EnforcedWatermarks
 
 #: The number of edits up to which updating a sorted list of headers is cheaper than sorting them again.
 _EDITS_MAX: Final = 1_024
@@ -71,7 +70,7 @@ class _View:
 
 
 class MemoryReader(RowReader):
-    """A :class:`~antientropy.RowReader` for a snapshot of a :class:`MemoryRowStore`."""
+    """A snapshot of a :class:`MemoryRowStore`."""
 
     def __init__(self, view: _View) -> None:
         super().__init__()
@@ -95,7 +94,7 @@ class MemoryReader(RowReader):
 
 
 class _Table:
-    """The contents of a store. It is its own :class:`~antientropy.StoreTransaction`, because no write can fail."""
+    """The contents of a store. It is its own ``StoreTransaction``, because no write can fail."""
 
     def __init__(self) -> None:
         self.rows: dict[bytes, _StoredRow] = {}
@@ -151,7 +150,7 @@ class _Table:
 
 
 class MemoryRowStore(RowStore):
-    """A thread-safe :class:`~antientropy.RowStore` that keeps its rows in a dictionary and persists nothing.
+    """A thread-safe row store that keeps its rows in a dictionary and persists nothing.
 
     The first write after a snapshot copies the dictionary, which takes time proportional to the number of rows. Writes
     never wait for a disk, so repair rows have the same priority as any others.
@@ -170,7 +169,6 @@ class MemoryRowStore(RowStore):
         b'Grace'
     """
 
-    has_blocking_reads = False
     # Each slice of a purge or a drop scans the dictionary, so the slices are large.
     _rows_per_slice = 65_536
     _slices_repair_writes = False
@@ -178,8 +176,6 @@ class MemoryRowStore(RowStore):
     def __init__(self, *, value_bytes_max: int = VALUE_BYTES_MAX) -> None:
         super().__init__(value_bytes_max=value_bytes_max)
         self._table = _Table()
-        self._loaded_watermarks = EnforcedWatermarks()
-        self._commit_count = 0
 
     def _begin_write(self) -> AbstractContextManager[_Table]:
         return nullcontext(self._table)

@@ -218,7 +218,7 @@ for package in {PACKAGES!r}:
     top = importlib.import_module(package)
     assert "site-packages" in top.__file__, top.__file__
     for _, name, _ in pkgutil.walk_packages(top.__path__, package + "."):
-        if not (name.endswith(("__main__", "testing.plugin")) or name.startswith("antientropy.testing")):
+        if not name.endswith(("__main__", "testing.plugin")):
             importlib.import_module(name)
 """
 

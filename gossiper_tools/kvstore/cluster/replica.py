@@ -148,7 +148,7 @@ class LocalReplica:
             roster = ring.roster
             try:
                 # For point reads from memory, switching threads would take longer than the read.
-                if self._store.has_blocking_reads or operation.kind == ReadOperation.KIND_SCAN:
+                if operation.kind == ReadOperation.KIND_SCAN:
                     result = await asyncio.to_thread(self._read_rows, operation)
                 else:
                     result = self._read_rows(operation)

@@ -8,17 +8,9 @@ from unittest.mock import patch
 import pytest
 from repair_cluster import Cluster, Store, make_rows, memory_cluster, run_repair, wait_until, write_continuously
 
-from antientropy import (
-    MemoryRowStore,
-    RepairConfig,
-    RepairMode,
-    RepairOptions,
-    RepairState,
-    Row,
-    RowReader,
-    limits,
-)
+from antientropy import MemoryRowStore, RepairConfig, RepairMode, RepairOptions, RepairState, Row, limits
 from antientropy.core import tombstones
+from antientropy.stores.base import RowReader
 from peerkit.rpc.fake_network import Crossing
 
 

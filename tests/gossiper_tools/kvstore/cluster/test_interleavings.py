@@ -16,6 +16,7 @@ from repair_peers import make_compare_request
 from sharded_nodes import KEYS, ShardedCluster, fails_with, in_cluster, never_drain
 
 from antientropy import MemoryRowStore, RepairUpdate, Row
+from antientropy.core.hashing import token_of
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.repair.rpc.codec import write_range
 from antientropy.repair.rpc.transport import CallError
@@ -276,15 +277,18 @@ async def test_store_never_accepts_a_write_that_its_saved_roster_forbids(cluster
 
 
 @in_cluster
-async def test_slow_read_of_a_partition_that_is_dropped_meanwhile_is_repeated(cluster: ShardedCluster) -> None:
+async def test_slow_scan_of_a_partition_that_is_dropped_meanwhile_is_repeated(cluster: ShardedCluster) -> None:
     cluster.request_timeout_seconds = 600
-    key = await start_pair(cluster)
-    store = cluster.stores[2]
-    with patch.object(store, "has_blocking_reads", new=True), Gate(store, "get_many") as gate:
-        read = asyncio.create_task(cluster[1].get(key))
+    token, is_first = token_of(await start_pair(cluster)), iter([True])
+
+    async def scan_keys() -> list[bytes]:
+        return [row.key async for row in cluster[1].scan()]
+
+    with Gate(cluster.stores[2], "scan", lambda part: part.contains(token) and next(is_first, False)) as gate:
+        scan = asyncio.create_task(scan_keys())
         await gate.wait_for_call()
         await cluster[2].decommission()
-    assert await read == b"value"
+    assert sorted(await scan) == sorted(cluster.truth)
 
 
 @in_cluster
