@@ -46,7 +46,7 @@ class Maintenance:
     """Runs the background tasks of one repair service between ``start`` and ``stop``.
 
     Args:
-        replicas: The local replicas, by keyspace.
+        replicas: The local replicas that have a row store, by keyspace.
         peer_service: The service that holds the sessions to expire and the watermarks of each replica.
         membership: The source of the local ranges and their replicas.
         config: The purge and scrub settings.
@@ -83,9 +83,7 @@ class Maintenance:
 
     async def start(self) -> None:
         """Reconcile the watermarks of each store with the local clock, and start the background tasks."""
-        for keyspace, replica in self._replicas.items():
-            if replica.is_scanned:  # It has neither rows nor an index between repairs.
-                continue
+        for keyspace in self._replicas:
             await self._run_and_log_errors("failed to initialize the watermarks", keyspace, self._reconcile_watermarks)
             self._start_task("open", self._run_and_log_errors("failed to build the index", keyspace, self._build_index))
             if self._config.scrub_period_seconds:

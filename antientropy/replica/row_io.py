@@ -20,6 +20,7 @@ from antientropy.core.tombstones import is_row_expired, zero_versions
 from antientropy.errors import RowRejectedError
 from antientropy.limits import CHUNK_BYTES_MAX
 from antientropy.stores.base import RowStore, check_row
+from antientropy.stores.source import RowSource
 
 #: The maximum number of tokens per reader. A page takes a few milliseconds to read.
 _PAGE_TOKENS_MAX: Final = 1_024
@@ -28,7 +29,7 @@ _FIRST_PAGE_TOKENS: Final = 64
 
 
 def read_rows(
-    store: RowStore,
+    store: RowSource,
     tokens: Sequence[int],
     skipped: SkippedRows,
     purge_watermarks: NDArray[np.uint64] | None = None,
@@ -56,7 +57,7 @@ def read_rows(
                 yield row
 
 
-def _read_pages(store: RowStore, tokens: Sequence[int]) -> Iterator[list[Row]]:
+def _read_pages(store: RowSource, tokens: Sequence[int]) -> Iterator[list[Row]]:
     start, page_size = 0, _FIRST_PAGE_TOKENS
     while page_tokens := tokens[start : start + page_size]:
         rows, token_count = _read_page(store, page_tokens)
@@ -64,7 +65,7 @@ def _read_pages(store: RowStore, tokens: Sequence[int]) -> Iterator[list[Row]]:
         yield rows
 
 
-def _read_page(store: RowStore, tokens: Sequence[int]) -> tuple[list[Row], int]:
+def _read_page(store: RowSource, tokens: Sequence[int]) -> tuple[list[Row], int]:
     """Return about one chunk of rows at most, and the number of ``tokens`` that they cover."""
     rows: list[Row] = []
     page_bytes = 0

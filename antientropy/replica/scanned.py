@@ -10,24 +10,24 @@ from typing import cast
 from antientropy.core.rows import Row
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.errors import RowRejectedError, StoreError
-from antientropy.replica.indexed import Replica, ThreadRunner, in_thread
+from antientropy.replica.indexed import BaseReplica, ThreadRunner, in_thread
 from antientropy.stores.application import ApplicationStore, decode_field
+from antientropy.stores.memory import MemoryRowStore
 from antientropy.stores.scanned import NOT_SCANNED_MESSAGE, ScannedStore
 from antientropy.stores.spool import Spool
 from peerkit.tasks import WorkerPool
 
 
-class ScannedReplica(Replica):
+class ScannedReplica(BaseReplica):
     """A replica that has rows and an index only from :meth:`scan` to :meth:`release`."""
 
     is_scanned = True
+    store: ScannedStore
 
     def __init__(self, application: ApplicationStore) -> None:
-        store = ScannedStore(application)
-        super().__init__(store)
+        # Nothing is purged and each scan starts at epoch 0, so no metadata needs to outlive the process.
+        super().__init__(ScannedStore(application, self._record_changes), MemoryRowStore())
         self._worker = WorkerPool(1, "antientropy index")  # A worker process can exit during a scan.
-        self._scanned_store = store
-        store.subscribe(self._record_changes)
 
     def open(self) -> None:
         """Raise ``StoreError`` unless there is an index."""
@@ -41,11 +41,11 @@ class ScannedReplica(Replica):
     def close(self) -> None:
         """Stop the worker thread, and delete the copy of the rows."""
         super().close()
-        self._scanned_store.replace_copy(None)
+        self.store.replace_copy(None)
 
     async def scan(self, count_rows: Callable[[int], None]) -> None:
         """Replace the copy and the index with the application's current rows. No session may be open."""
-        spool = await self._scanned_store.copy_rows(count_rows)
+        spool = await self.store.copy_rows(count_rows)
         try:
             # The worker thread keeps a rebuild of the old index from overtaking this one.
             await in_thread(self._worker, self._install, spool)
@@ -59,12 +59,12 @@ class ScannedReplica(Replica):
 
     async def check_merged_rows(self, count_rows: Callable[[int], None]) -> None:
         """Raise ``StoreError`` unless the application's store shows that its ``merge`` has worked."""
-        await self._scanned_store.check_merged_rows(count_rows)
+        await self.store.check_merged_rows(count_rows)
 
     async def apply_rows(self, rows: Sequence[Row], skipped: SkippedRows, run_in_thread: ThreadRunner) -> int:
         """Merge rows into the application's store. If it rejects them, try each half, down to single rows."""
         try:
-            return await self._scanned_store.merge(rows)
+            return await self.store.merge(rows)
         except RowRejectedError as error:
             if len(rows) == 1:
                 skipped.add(rows[0].token, rows[0].key, f"was rejected by the store: {error}")
@@ -80,7 +80,7 @@ class ScannedReplica(Replica):
         return key[1:]
 
     def _install(self, spool: Spool | None) -> None:
-        self._scanned_store.replace_copy(spool)
+        self.store.replace_copy(spool)
         if spool is None:
             self._index = None
         else:

@@ -18,7 +18,7 @@ from antientropy.core.rows import Changes, RowDigests
 from antientropy.core.tokens import TokenRange, TokenSet
 from antientropy.errors import StoreClosedError
 from antientropy.limits import PENDING_CHANGES_MAX, SNAPSHOT_CHANGES_MAX
-from antientropy.stores.base import RowStore
+from antientropy.stores.source import RowSource
 
 
 class UndoLog:
@@ -64,7 +64,7 @@ class UndoLog:
             self._closed_reason = self._closed_reason or reason
             self._pending, self._blocks = [], []
 
-    def read_digests(self, store: RowStore, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
+    def read_digests(self, store: RowSource, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
         """Yield the digests that ``store`` had in the ascending, disjoint ``ranges`` when the log started.
 
         A reader is open until the iterator is exhausted or discarded, so the caller must not wait between chunks.

@@ -75,7 +75,7 @@ class ReplicatorService(RepairService):
 
     async def describe(self, keyspace: str) -> ReplicaDescription:
         """Describe the keyspace. Every member of a store holds all rows, and not only the one that a repair uses."""
-        description, stores = await super().describe(keyspace), Stores(self._gossiper, keyspace).list_all()
+        description, stores = self._describe_placement(keyspace), Stores(self._gossiper, keyspace).list_all()
         endpoints = sorted(view.endpoint for views in stores.values() for view in views if not has_stopped(view))
         return replace(description, held_ratios=dict.fromkeys(endpoints, 1.0))
 

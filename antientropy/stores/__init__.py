@@ -1,1 +1,1 @@
-"""The ``RowStore`` base class, and its in-memory and LMDB implementations."""
+"""The LMDB store, the in-memory store, and the temporary copy of an application's store."""

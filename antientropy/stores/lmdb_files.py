@@ -35,7 +35,6 @@ from numpy.typing import NDArray
 from antientropy.core.rows import Row, RowBatch, RowDigests
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import (
-    StoreClosedError,
     StoreCorruptError,
     StoreError,
     StoreFullError,
@@ -43,7 +42,7 @@ from antientropy.errors import (
     StoreReadOnlyError,
 )
 from antientropy.limits import DIGESTS_PER_CHUNK_MAX, LMDB_READERS_MAX
-from antientropy.stores.base import RowHeader, RowReader
+from antientropy.stores.base import RowHeader, StoreReader
 from antientropy.stores.lmdb_records import REBUILD_ADVICE, DamageError, DamageGuard, Table
 from peerkit.files import FileLock, create_directory, open_private
 
@@ -311,7 +310,7 @@ _ROWS_PER_BATCH: Final = 64
 _BATCH_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
-class LmdbReader(RowReader):
+class LmdbReader(StoreReader):
     """A reader that wraps an LMDB read transaction.
 
     Read transactions are not tied to a thread, because py-lmdb uses MDB_NOTLS, but two threads must not use one
@@ -338,19 +337,6 @@ class LmdbReader(RowReader):
         for entry in self._read(self._rows, [encode_span(token_range.first, token_range.last)]):
             yield decode_header(*entry)
 
-    def iter_tombstones(self, after: RowHeader | None) -> Iterator[RowHeader]:
-        """Yield the headers of the tombstones that follow `after`, oldest first."""
-        for index_key, _ in self._read(self._tombstones, [(encode_index_start(after), None)]):
-            with self._access():
-                header = find_tombstone(self._rows, index_key)
-            yield header
-
-    def load_row(self, header: RowHeader) -> Row:
-        """Return the row that has `header`."""
-        db_key = encode_row_key(header.token, header.key)
-        with self._access():
-            return decode_row(db_key, self._rows.require(db_key))
-
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
         """Yield the digests of all rows in `ranges` in token order."""
         entries = self._read(self._rows, (encode_span(part.first, part.last) for part in ranges))
@@ -367,11 +353,6 @@ class LmdbReader(RowReader):
         for entry in self._read(self._rows, (encode_span(token, token) for token in tokens)):
             yield decode_row(*entry)
 
-    def rows_in(self, token_range: TokenRange) -> Iterator[Row]:
-        """Yield the rows in a range."""
-        for entry in self._read(self._rows, [encode_span(token_range.first, token_range.last)]):
-            yield decode_row(*entry)
-
     def scrub(self, token_range: TokenRange) -> int:
         """Verify the rows in a range, their order and their entries in the tombstone index, and return their number."""
         row_count = 0
@@ -382,8 +363,7 @@ class LmdbReader(RowReader):
                     self._tombstones.require(encode_index_key(header))
         return row_count
 
-    def release(self) -> None:
-        """End the transaction."""
+    def _release(self) -> None:
         self._transaction.abort()
         self._on_close(self)
 
@@ -401,8 +381,7 @@ class LmdbReader(RowReader):
     @contextmanager
     def _access(self) -> Iterator[None]:
         with self._lock:
-            if self._is_closed:
-                raise StoreClosedError("the reader has been closed")
+            self._check_open()
             with guard_access(self._guard, "read"):
                 yield
 

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Final
+from itertools import islice
+from typing import Final, TypeVar
 
-from antientropy.core.rows import Row
+from antientropy.core.rows import Row, RowDigests
 from antientropy.core.tokens import TokenRange
-from antientropy.limits import VALUE_BYTES_MAX
-from antientropy.stores.base import RowHeader, RowReader, RowStore
+from antientropy.errors import StoreCorruptError
+from antientropy.limits import DIGESTS_PER_CHUNK_MAX, VALUE_BYTES_MAX
+from antientropy.stores.base import RowHeader, RowStore, StoreReader, take_older
 
 #: The number of edits up to which updating a sorted list of headers is cheaper than sorting them again.
 _EDITS_MAX: Final = 1_024
 
+Item = TypeVar("Item")
 #: A header that was removed and a header that was added. Either may be None.
 _Edit = tuple[RowHeader | None, RowHeader | None]
 
@@ -69,7 +72,7 @@ class _View:
         return map(headers.__getitem__, range(first, end))
 
 
-class MemoryReader(RowReader):
+class MemoryReader(StoreReader):
     """A snapshot of a :class:`MemoryRowStore`."""
 
     def __init__(self, view: _View) -> None:
@@ -80,17 +83,57 @@ class MemoryReader(RowReader):
         """Return the headers of the rows in a range, in token order."""
         return self._view.iter_headers(token_range)
 
-    def iter_tombstones(self, after: RowHeader | None) -> Iterable[RowHeader]:
-        """Return the headers of the tombstones that follow `after`, oldest first."""
-        return _list_tombstones(self._view.rows, after)
-
     def load_row(self, header: RowHeader) -> Row:
         """Return the row that has `header`."""
         return self._view.rows[header.key].row
 
-    def release(self) -> None:
-        """Release the snapshot."""
+    def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
+        """Yield the digests of all rows in `ranges` in token order."""
+        return self._read_chunks(lambda: (header for part in ranges for header in self.iter_headers(part)))
+
+    def tombstones(self, before_version: int) -> Iterator[RowDigests]:
+        """Yield the digests of the tombstones older than `before_version`, oldest first."""
+        return self._read_chunks(lambda: take_older(_list_tombstones(self._view.rows, None), before_version))
+
+    def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
+        """Yield the rows at `tokens`, after verifying each against its digest."""
+        return self._iterate_locked(self._load_rows(TokenRange(token, token) for token in tokens))
+
+    def scrub(self, token_range: TokenRange) -> int:
+        """Verify the rows in a range against their digests, and return their number."""
+        return sum(1 for _ in self._iterate_locked(self._load_rows([token_range])))
+
+    def _release(self) -> None:
         self._view = _View({})
+
+    def _load_rows(self, ranges: Iterable[TokenRange]) -> Iterator[Row]:
+        for token_range in ranges:
+            for header in self.iter_headers(token_range):
+                row = self.load_row(header)
+                if row.digest != header.digest:
+                    raise StoreCorruptError(
+                        f"the store is corrupt (the row {header.key!r} does not match its digest); "
+                        "replace it with an empty store, which the other replicas will fill"
+                    )
+                yield row
+
+    def _read_chunks(self, list_headers: Callable[[], Iterator[RowHeader]]) -> Iterator[RowDigests]:
+        def split() -> Iterator[RowDigests]:
+            headers = list_headers()
+            while chunk := [*islice(headers, DIGESTS_PER_CHUNK_MAX)]:
+                tokens, _, versions, digests = zip(*chunk, strict=True)
+                yield RowDigests.from_lists(tokens, versions, digests)
+
+        return self._iterate_locked(split())
+
+    def _iterate_locked(self, items: Iterator[Item]) -> Iterator[Item]:
+        while True:
+            with self._lock:
+                self._check_open()
+                item = next(items, None)
+            if item is None:
+                return
+            yield item
 
 
 class _Table:
@@ -212,6 +255,10 @@ class MemoryRowStore(RowStore):
         first, last = token_range.first, token_range.last
         with self._lock:
             return any(first <= stored_row.header.token <= last for stored_row in self._table.rows.values())
+
+    def _drop_slice(self, token_range: TokenRange) -> tuple[int, int | None]:
+        headers = self._remove_rows(lambda _: islice(self._table.iter_headers(token_range), self._rows_per_slice))
+        return len(headers), headers[-1].token if len(headers) == self._rows_per_slice else None
 
     @property
     def row_count(self) -> int:

@@ -14,14 +14,16 @@ A repair works on the copy, as Cassandra validates a snapshot. These rules hold:
 from __future__ import annotations
 
 import math
+import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, NoReturn
+from typing import Final
 
-from antientropy.core.rows import Row
+from antientropy.core.rows import Changes, Row
 from antientropy.errors import RowRejectedError, StoreError
+from antientropy.limits import VALUE_BYTES_MAX
 from antientropy.stores.application import LOG_HINT, ApplicationStore, decode_field, run_blocking
-from antientropy.stores.base import RowHeader, RowStore, list_changes
+from antientropy.stores.base import RowHeader, check_row, list_changes
 from antientropy.stores.spool import Spool, SpoolReader, SpoolRow
 from peerkit.logs import get_logger
 
@@ -72,14 +74,27 @@ class _MergeCheck:
         return ""
 
 
-class ScannedStore(RowStore):
-    """The rows of the last scan, and those that were merged since. Only a repair writes to it, with :meth:`merge`."""
+def _check_rows(rows: Sequence[Row]) -> Sequence[Row]:
+    for row in rows:
+        check_row(row)
+    return rows
 
-    def __init__(self, application: ApplicationStore) -> None:
-        super().__init__()
+
+class ScannedStore:
+    """The rows of the last scan, and those that were merged since. Only a repair writes to it, with :meth:`merge`.
+
+    Args:
+        application: The application's store.
+        listener: A function that receives the changes of each merge before a snapshot can contain them.
+    """
+
+    value_bytes_max: Final = VALUE_BYTES_MAX
+
+    def __init__(self, application: ApplicationStore, listener: Callable[[Changes], None]) -> None:
+        self._lock = threading.RLock()
+        self._listener = listener
         self._application = application
         self._spool: Spool | None = None
-        self._metadata: dict[str, bytes] = {}
         self._unchecked: dict[bytes, tuple[int, int]] = {}
         """The version and the hash of the value of each merged row that no check has covered yet, by key."""
         self._has_failed_check = False
@@ -137,7 +152,7 @@ class ScannedStore(RowStore):
             RowRejectedError: A row conflicts, or ``merge`` failed. The repair then tries each half of the rows.
             StoreError: ``merge`` keeps failing, or the copy cannot be used.
         """
-        newer_rows, _ = await run_blocking(lambda: self._select_newer(self._check_rows(rows)))
+        newer_rows, _ = await run_blocking(lambda: self._select_newer(_check_rows(rows)))
         if newer_rows:
             await self._call_merge(newer_rows)
             await run_blocking(self._add_to_copy, newer_rows)
@@ -168,9 +183,8 @@ class ScannedStore(RowStore):
                 return
             self._get_spool().put(newer_rows, replaced)
             self._unchecked.update((row.key, (row.version, hash(row.value))) for row in newer_rows)
-            if self._listener is not None:
-                added = [RowHeader(row.token, row.key, row.version, row.digest) for row in newer_rows]
-                self._listener(list_changes(added, replaced))
+            added = [RowHeader(row.token, row.key, row.version, row.digest) for row in newer_rows]
+            self._listener(list_changes(added, replaced))
 
     async def _call_merge(self, rows: list[Row]) -> None:
         error = await self._application.merge((row.key, row.version, row.value) for row in rows)
@@ -194,36 +208,25 @@ class ScannedStore(RowStore):
             logger.warning("keyspace %s: cannot repair the key %r: %s", keyspace, key, reason, exc_info=traceback)
             self._logged_count += 1
 
-    # --- the rest of a RowStore ---
+    # --- reading ---
 
     def _get_spool(self) -> Spool:
         if self._spool is None:
             raise StoreError(NOT_SCANNED_MESSAGE)
         return self._spool
 
-    def _open_reader(self) -> SpoolReader:
-        return SpoolReader(self._get_spool())
-
-    def _begin_write(self) -> NoReturn:
-        raise StoreError("the rows of an application's store can only be merged, and never purged or dropped")
-
-    def read_metadata(self, name: str) -> bytes | None:
-        """Read a metadata entry. None of them needs to outlive the process, because nothing is purged."""
-        return self._metadata.get(name)
-
-    def _write_metadata(self, name: str, value: bytes) -> None:
-        self._metadata[name] = value
+    def read(self, on_open: Callable[[], None] = lambda: None) -> SpoolReader:
+        """Open a snapshot of the copy, and call ``on_open`` before another merge can change the copy."""
+        with self._lock:
+            reader = SpoolReader(self._get_spool())
+            on_open()
+            return reader
 
     @property
     def row_count(self) -> int:
         """The number of rows in the copy."""
         spool = self._spool
         return 0 if spool is None else sum(map(len, spool.parts))
-
-    @property
-    def tombstone_count(self) -> int:
-        """The number of tombstones that could be purged, which is 0."""
-        return 0
 
     @property
     def stored_bytes(self) -> int:

@@ -22,7 +22,7 @@ from antientropy.core.rows import Row, RowDigests
 from antientropy.core.tokens import TOKEN_BITS, TokenRange
 from antientropy.errors import StoreError
 from antientropy.limits import CHUNK_BYTES_MAX
-from antientropy.stores.base import RowHeader, RowReader
+from antientropy.stores.base import RowHeader
 
 #: The entries are split by the first bits of their tokens, so that a write copies only a small part of them.
 _PART_BITS: Final = 10
@@ -96,7 +96,7 @@ class Spool:
         entries = self._append([(row.key, row.version, row.value) for row in rows])
         for header in replaced:
             number = header.token >> _PART_SHIFT
-            index, _ = self.find(self.parts[number], header.key)
+            index = self._find(self.parts[number], header)
             self.parts[number] = np.delete(self.parts[number], index, axis=0)
         numbers = entries[:, 0] >> np.uint64(_PART_SHIFT)
         for number in set(numbers.tolist()):
@@ -108,16 +108,12 @@ class Spool:
         parts = _select_tokens(self.parts, sorted(row.token for row in rows))
         return {header.key: header for entries in parts for header in map(self.read_header, entries)}
 
-    def find(self, part: Entries, key: bytes) -> tuple[int, RowHeader | None]:
-        """Return the index at which ``key`` belongs in ``part``, and its header if it is there."""
-        token = np.uint64(hashing.token_of(key))
-        index = int(part[:, 0].searchsorted(token))
-        while index < len(part) and part[index, 0] == token:
-            header = self.read_header(part[index])
-            if header.key == key:
-                return index, header
+    def _find(self, part: Entries, header: RowHeader) -> int:
+        """Return the index of a stored row in ``part``."""
+        index = int(part[:, 0].searchsorted(np.uint64(header.token)))
+        while self.read_header(part[index]).key != header.key:
             index += 1
-        return index, None
+        return index
 
     def read_header(self, entry: Entries) -> RowHeader:
         """Return the header of one entry, of shape (7,)."""
@@ -156,11 +152,10 @@ class Spool:
         return np.column_stack((tokens, versions, digests, offsets, key_sizes, value_sizes))
 
 
-class SpoolReader(RowReader):
+class SpoolReader:
     """A snapshot of a spool."""
 
     def __init__(self, spool: Spool) -> None:
-        super().__init__()
         self._spool, self._parts = spool, list(spool.parts)
 
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
@@ -169,14 +164,9 @@ class SpoolReader(RowReader):
             for entries in self._select(token_range):
                 yield RowDigests(entries[:, 0], entries[:, 1], entries[:, 2:4])
 
-    def iter_headers(self, token_range: TokenRange) -> Iterator[RowHeader]:
-        """Yield the headers of the rows in a range."""
-        for entries in self._select(token_range):
-            yield from sorted(map(self._spool.read_header, entries))
-
-    def iter_tombstones(self, after: RowHeader | None) -> Iterable[RowHeader]:  # noqa: ARG002 - none is listed
-        """List no tombstone. Only a purge needs the list, and a copy is never purged."""
-        return ()
+    def tombstones(self, before_version: int) -> Iterator[RowDigests]:  # noqa: ARG002 - none is listed
+        """Yield no tombstone, because a copy is never purged."""
+        return iter(())
 
     def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
         """Yield the rows at the ascending ``tokens``, reading many at a time."""
@@ -186,13 +176,7 @@ class SpoolReader(RowReader):
             for group in np.array_split(entries, group_count):
                 yield from self._spool.read_rows(group)
 
-    def load_row(self, header: RowHeader) -> Row:
-        """Read a row from the file."""
-        part = self._parts[header.token >> _PART_SHIFT]
-        index, _ = self._spool.find(part, header.key)
-        return self._spool.read_rows(part[index : index + 1])[0]
-
-    def release(self) -> None:
+    def close(self) -> None:
         """Do nothing, because a snapshot holds only memory."""
 
     def _select(self, token_range: TokenRange) -> Iterator[Entries]:

@@ -18,7 +18,7 @@ from antientropy.repair.models import RepairOptions
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.rpc.client import PeerClient, ThrottleFunction
 from antientropy.repair.rpc.transport import PeerTransport
-from antientropy.replica.indexed import Replica
+from antientropy.replica.indexed import BaseReplica
 from antientropy.replica.watermarks import WatermarkStore
 
 Arguments = TypeVarTuple("Arguments")
@@ -34,7 +34,7 @@ class RepairContext:
     options: RepairOptions
     ranges: Sequence[SelectedRange]
     config: RepairConfig
-    replica: Replica
+    replica: BaseReplica
     watermarks: WatermarkStore
     """The write fence, repaired watermarks and purge watermarks of the local store."""
     membership: Membership

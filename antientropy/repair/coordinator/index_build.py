@@ -6,10 +6,10 @@ import asyncio
 from concurrent.futures import Future
 
 from antientropy.repair.coordinator.progress import REPORT_INTERVAL_SECONDS, RepairProgress
-from antientropy.replica.indexed import Replica
+from antientropy.replica.indexed import BaseReplica
 
 
-async def wait_for_index(replica: Replica, progress: RepairProgress) -> None:
+async def wait_for_index(replica: BaseReplica, progress: RepairProgress) -> None:
     """Wait until the index of ``replica`` has been built.
 
     Raises:
@@ -19,7 +19,7 @@ async def wait_for_index(replica: Replica, progress: RepairProgress) -> None:
         await _track_build(replica.open_in_background(), replica, progress)
 
 
-async def rebuild_index(replica: Replica, epoch: int, progress: RepairProgress) -> None:
+async def rebuild_index(replica: BaseReplica, epoch: int, progress: RepairProgress) -> None:
     """Rebuild the index of ``replica`` for hash epoch ``epoch``. This scans all rows.
 
     Raises:
@@ -28,7 +28,7 @@ async def rebuild_index(replica: Replica, epoch: int, progress: RepairProgress) 
     await _track_build(replica.rebuild(epoch), replica, progress)
 
 
-async def _track_build(build: Future[None], replica: Replica, progress: RepairProgress) -> None:
+async def _track_build(build: Future[None], replica: BaseReplica, progress: RepairProgress) -> None:
     future = asyncio.wrap_future(build)
     try:
         while not (await asyncio.wait({future}, timeout=REPORT_INTERVAL_SECONDS))[0]:

@@ -39,7 +39,7 @@ from antientropy.errors import (
     StaleReplicaError,
 )
 from antientropy.limits import CHUNK_ROWS_MAX, COPY_BATCH_BYTES
-from antientropy.repair.participant.sessions import SessionRegistry
+from antientropy.repair.participant.sessions import SessionRegistry, check_served
 from antientropy.repair.participant.validation import wait_briefly_for_index
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import translate_errors
@@ -96,7 +96,8 @@ class CopySource:
             CallError: The keyspace is unknown, or one side does not hold a partition.
         """
         registry = self._registry
-        keyspace, receiver = registry.resolve_keyspace(request.keyspace), codec.check_endpoint(request.receiver)
+        keyspace = check_served(request.keyspace, registry.store_replicas)
+        receiver = codec.check_endpoint(request.receiver)
         receiver_counts = _decode_counts(request.row_counts, range(BUCKETS))
         if unshared := _find_unshared(registry, keyspace, receiver_counts, receiver):
             raise CallError(
@@ -121,7 +122,7 @@ class CopySource:
         with self._progress.track(sum(counts.values())) as record_progress:
             yield pb.CopyResponse(watermarks=codec.encode_watermarks(watermarks, ALL_TOKENS.buckets), row_counts=counts)
             pacer = Pacer()
-            chunks = _read_chunks(registry.replicas[keyspace].store, counts, watermarks.purge_watermarks)
+            chunks = _read_chunks(registry.store_replicas[keyspace].store, counts, watermarks.purge_watermarks)
             while (chunk := await registry.run_in_thread(next, chunks, None)) is not None:
                 for piece in pacer.split_chunk(chunk.message):
                     await registry.throttle(piece.ByteSize())
@@ -225,7 +226,7 @@ class CopyReceiver:
         await _admit(registry, self._keyspace, plan.watermarks, self._leased, self._source)
         self._release(self._leased - counts.keys())
         watermarks = await in_thread(registry.executor, registry.watermarks[self._keyspace].read)
-        replica, assembler = registry.replicas[self._keyspace], Assembler()
+        replica, assembler = registry.store_replicas[self._keyspace], Assembler()
         with self._progress.track(sum(counts.values())) as record_progress:
             await in_thread(registry.executor, lambda: replica.reserve(replica.store.row_count + sum(counts.values())))
             while (response := await self._read(stream)) is not None:
@@ -256,7 +257,7 @@ class CopyReceiver:
         if not self._leased.issuperset(partitions):
             raise PeerMessageError("the response contains rows that were not requested, or that are out of order")
         self._check_shared(partitions)
-        store = registry.replicas[self._keyspace].store
+        store = registry.store_replicas[self._keyspace].store
         # The lease must outlast the write even if the copy is cancelled, or rows could arrive after a drop.
         await run_to_completion(in_thread(registry.executor, _apply_batch, store, batch, purge_watermarks))
         self._release({partition for partition in self._leased if partition < partitions[-1]})
@@ -285,7 +286,7 @@ def _decode_counts(counts: Mapping[int, int], expected_partitions: Collection[in
 
 async def _count_rows(registry: SessionRegistry, keyspace: str, partitions: Collection[int]) -> dict[int, int]:
     """Return the number of rows in each partition, after waiting for the index."""
-    replica, ordered = registry.replicas[keyspace], sorted(partitions)
+    replica, ordered = registry.store_replicas[keyspace], sorted(partitions)
     while not await wait_briefly_for_index(replica):
         pass  # The build ends, or fails when the replica is closed.
     _, roots = await registry.run_in_thread(replica.roots, [BUCKET_RANGES[partition] for partition in ordered])

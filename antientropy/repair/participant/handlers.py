@@ -59,7 +59,7 @@ from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import PeerClient, ThrottleFunction
 from antientropy.repair.rpc.pacing import Assembler, Pacer
 from antientropy.repair.rpc.transport import CallError, PeerTransport
-from antientropy.replica.indexed import Replica, ReplicaSnapshot
+from antientropy.replica.indexed import BaseReplica, Replica, ReplicaSnapshot
 from antientropy.replica.row_io import read_rows
 from antientropy.replica.watermarks import WatermarkStore
 from antientropy.v1 import repair_pb2 as pb
@@ -247,7 +247,7 @@ class PeerService:
 
     def __init__(
         self,
-        replicas: Mapping[str, Replica],
+        replicas: Mapping[str, BaseReplica],
         membership: Membership,
         config: RepairConfig,
         *,
@@ -259,10 +259,13 @@ class PeerService:
         get_repaired_ranges: Callable[[str], Sequence[RepairedRange]] = lambda _keyspace: (),
     ) -> None:
         self._get_repaired_ranges = get_repaired_ranges
-        self.watermarks: Final = {name: WatermarkStore(replica.store) for name, replica in replicas.items()}
+        self.watermarks: Final = {name: WatermarkStore(replica.metadata_store) for name, replica in replicas.items()}
         """The tombstone watermarks of each replica, by keyspace. This node's coordinator uses them too."""
+        self.store_replicas: Final = {name: each for name, each in replicas.items() if isinstance(each, Replica)}
+        """The replicas that have a row store. The others have neither rows nor an index between repairs."""
         self._registry = SessionRegistry(
             replicas=replicas,
+            store_replicas=self.store_replicas,
             watermarks=self.watermarks,
             membership=membership,
             config=config,

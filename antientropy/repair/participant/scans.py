@@ -104,9 +104,9 @@ class Scanner:
                 read = replica.check_merged_rows if is_check else replica.scan
                 await self._run_with_lease(keyspace, scan, partial(read, scan.count_rows))
             elif is_check:
-                await run_blocking(replica.check_rows, scan.count_rows)
+                await run_blocking(self._registry.store_replicas[keyspace].check_rows, scan.count_rows)
             else:
-                return "this keyspace is a RowStore here, which cannot be repaired with a Replicator"
+                return "this keyspace has a row store here, which cannot be repaired with a Replicator"
         except StoreError as error:
             return str(error)[: limits.SCAN_ERROR_CHARACTERS_MAX] or repr(error)
         return ""

@@ -28,7 +28,7 @@ from antientropy.repair.membership import Membership, find_overlapping, is_cover
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import ThrottleFunction
 from antientropy.repair.rpc.transport import CallError, PeerTransport
-from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread
+from antientropy.replica.indexed import BaseReplica, Replica, ReplicaSnapshot, close_in_thread
 from antientropy.replica.watermarks import WatermarkStore, compute_repair_version
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import get_logger
@@ -210,11 +210,20 @@ class ParticipantSession:
         return self.snapshot
 
 
+def check_served(keyspace: str, served: Collection[str]) -> str:
+    """Return the keyspace that a request names, or raise ``CallError`` unless it is one of ``served``."""
+    if codec.check_keyspace(keyspace) not in served:
+        raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
+    return keyspace
+
+
 @dataclass(slots=True, eq=False)
 class SessionRegistry:
     """The sessions of one node, and the dependencies that its request handlers share. Use it from the event loop."""
 
-    replicas: Mapping[str, Replica]
+    replicas: Mapping[str, BaseReplica]
+    store_replicas: Mapping[str, Replica]
+    """The replicas that have a row store. Only they participate in bulk copies."""
     watermarks: Mapping[str, WatermarkStore]
     membership: Membership
     config: RepairConfig
@@ -245,14 +254,8 @@ class SessionRegistry:
         return await asyncio.get_running_loop().run_in_executor(self.executor, function, *arguments)
 
     def resolve_keyspace(self, keyspace: str) -> str:
-        """Return the keyspace that a request names, after validating it.
-
-        Raises:
-            CallError: This node does not serve the keyspace.
-        """
-        if codec.check_keyspace(keyspace) not in self.replicas:
-            raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
-        return keyspace
+        """Return the keyspace that a request names, or raise ``CallError`` if this node does not serve it."""
+        return check_served(keyspace, self.replicas)
 
     def holds_ranges(self, keyspace: str, ranges: Iterable[TokenRange], endpoint: str = "") -> bool:
         """Return whether all ``ranges`` are replicated by this node and by ``endpoint``, if one is given."""

@@ -29,7 +29,7 @@ from antientropy.repair.participant.sessions import (
     make_session_lost_error,
 )
 from antientropy.repair.rpc import codec
-from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread, open_in_thread
+from antientropy.replica.indexed import BaseReplica, ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.watermarks import check_not_in_future
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import get_logger
@@ -48,7 +48,7 @@ class _RequestRejected(Exception):  # noqa: N818 - this becomes a normal respons
         super().__init__(detail)
 
 
-async def wait_briefly_for_index(replica: Replica) -> bool:
+async def wait_briefly_for_index(replica: BaseReplica) -> bool:
     """Start building the index of ``replica`` if necessary, and wait up to a second for it.
 
     Returns:
@@ -75,7 +75,7 @@ class Validator:
     def __init__(self, registry: SessionRegistry) -> None:
         self._registry = registry
         self._pending_snapshot_count = 0
-        self._rebuilds: dict[Replica, Future[None]] = {}
+        self._rebuilds: dict[BaseReplica, Future[None]] = {}
 
     async def compare(self, request: pb.CompareRequest) -> pb.CompareResponse:
         """Compare the coordinator's root with the local one, and open, renew or close the session accordingly."""
@@ -87,7 +87,7 @@ class Validator:
         except _RequestRejected as error:
             return pb.CompareResponse(rejection=error.rejection)
 
-    async def _wait_for_index(self, replica: Replica, keyspace: str) -> None:
+    async def _wait_for_index(self, replica: BaseReplica, keyspace: str) -> None:
         """Wait briefly for the replica's index, and reject the request if it is still being built.
 
         Building the index of a large store takes minutes, so neither side waits for it within one call.
@@ -231,7 +231,7 @@ class Validator:
 
     async def _compare_roots(
         self,
-        replica: Replica,
+        replica: BaseReplica,
         tokens: TokenSet,
         remote_root: Root,
         purge_watermarks: NDArray[np.uint64],
@@ -255,7 +255,7 @@ class Validator:
             equal=are_roots_equal, row_count_delta=0 if are_roots_equal else local_root.count - remote_root.count
         )
 
-    def _adopt_epoch(self, replica: Replica, epoch: int, local_epoch: int) -> None:
+    def _adopt_epoch(self, replica: BaseReplica, epoch: int, local_epoch: int) -> None:
         """Start rebuilding the index if the peer's hash epoch is newer. The peer will retry its comparison."""
         previous_rebuild = self._rebuilds.get(replica)
         if hashing.is_newer_epoch(epoch, local_epoch) and (previous_rebuild is None or previous_rebuild.done()):
@@ -263,7 +263,7 @@ class Validator:
             self._rebuilds[replica] = replica.rebuild(epoch)
 
     async def _open_snapshot(
-        self, session: ParticipantSession, replica: Replica, purge_watermarks: NDArray[np.uint64]
+        self, session: ParticipantSession, replica: BaseReplica, purge_watermarks: NDArray[np.uint64]
     ) -> ReplicaSnapshot:
         registry = self._registry
         if registry.snapshot_count + self._pending_snapshot_count >= limits.SNAPSHOTS_MAX:

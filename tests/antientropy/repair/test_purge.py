@@ -10,7 +10,7 @@ from repair_cluster import Cluster, Store, make_rows, memory_cluster, run_repair
 
 from antientropy import MemoryRowStore, RepairConfig, RepairMode, RepairOptions, RepairState, Row, limits
 from antientropy.core import tombstones
-from antientropy.stores.base import RowReader
+from antientropy.stores.base import StoreReader
 from peerkit.rpc.fake_network import Crossing
 
 
@@ -189,7 +189,7 @@ class BusyStore(MemoryRowStore):
 
     writes = 0
 
-    def read(self, on_open: Callable[[], None] = lambda: None) -> RowReader:
+    def read(self, on_open: Callable[[], None] = lambda: None) -> StoreReader:
         self.writes += 1
         self.apply([Row(b"written", 10**15 + self.writes, b"")])
         return super().read(on_open)

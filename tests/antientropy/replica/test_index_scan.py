@@ -16,7 +16,7 @@ from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import ALL_TOKENS
 from antientropy.replica import indexed
 from antientropy.replica.indexed import Replica
-from antientropy.stores.base import RowReader, RowStore
+from antientropy.stores.base import RowStore, StoreReader
 
 FULL = TokenRange.full()
 ROW_COUNT = 500
@@ -39,14 +39,14 @@ class InterleavingStore:
         """Stop injecting writes."""
         self.write = lambda: None
 
-    def read(self, on_open: Callable[[], None] = lambda: None) -> RowReader:
+    def read(self, on_open: Callable[[], None] = lambda: None) -> StoreReader:
         self.write()
         self.chunks_per_view.append(0)
-        return cast("RowReader", InterleavingReader(self._store.read(on_open), self))
+        return cast("StoreReader", InterleavingReader(self._store.read(on_open), self))
 
 
 class InterleavingReader:
-    def __init__(self, reader: RowReader, store: InterleavingStore) -> None:
+    def __init__(self, reader: StoreReader, store: InterleavingStore) -> None:
         self._reader = reader
         self._store = store
 

@@ -13,7 +13,7 @@ from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, TokenSet
 from antientropy.errors import StoreClosedError
 from antientropy.replica import undo_log
 from antientropy.replica.indexed import Replica
-from antientropy.stores import base
+from antientropy.stores import memory
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -21,7 +21,7 @@ def test_snapshot_is_unaffected_by_later_changes(seed: int, monkeypatch: pytest.
     rng, token_of = Random(seed), hashing.token_of
     # Keys share tokens, and the rows of one token span several chunks.
     monkeypatch.setattr(hashing, "token_of", lambda key: token_of(key) >> 59 << 59)
-    monkeypatch.setattr(base, "DIGESTS_PER_CHUNK_MAX", 3)
+    monkeypatch.setattr(memory, "DIGESTS_PER_CHUNK_MAX", 3)
     monkeypatch.setattr(undo_log, "PENDING_CHANGES_MAX", 8)
     store = MemoryRowStore()
 
