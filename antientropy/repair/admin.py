@@ -1,4 +1,4 @@
-"""The operator interfaces of repair: the ``antientropy.v1.RepairAdminService`` and the data for the status page.
+"""The operator interface of repair, which is the ``antientropy.v1.RepairAdminService``.
 
 Add the service to a member's port with ``gossiper.add_service(RepairAdmin(service).register)``.
 """
@@ -421,43 +421,3 @@ def _validate_names(names: Sequence[str], label: str) -> tuple[str, ...]:
 def encode_report(message: MessageT, report: object) -> MessageT:
     """Copy the fields of ``report`` into ``message`` by name, skipping None values, and return ``message``."""
     return fill_message(message, report, _ENUM_NUMBERS)
-
-
-async def build_repair_overview(
-    service: RepairService, scheduler: RepairScheduler, cluster_repairs: Sequence[RepairInfo] = ()
-) -> dict[str, list[dict[str, object]]]:
-    """Return JSON-compatible data about the local ranges and repairs for the status page.
-
-    The result lists the running repairs, or the most recent one if none is running. Running ``cluster_repairs``, which
-    have several coordinators, are listed instead of the local ones. Fetching the histories of the other replicas takes
-    up to two seconds. All times are in seconds since the epoch.
-    """
-    ranges: list[dict[str, object]] = []
-    waits_for = {(entry.keyspace, entry.token_range): entry.waits_for for entry in scheduler.status().ranges}
-    for keyspace in service.keyspaces:
-        ranges += [
-            {
-                "repaired_at": entry.repaired_at,
-                "due_at": entry.due_at,
-                "stalled": entry.stalled,
-                "waits_for": waits_for.get((keyspace, entry.token_range), ()),
-            }
-            for entry in scheduler.annotate(await service.summarize(keyspace, ask_peers=True))
-        ]
-    repairs = cluster_repairs or await service.active_repairs() or await service.history(1)
-    return {"ranges": ranges, "repairs": [_describe_repair(repair) for repair in repairs]}
-
-
-def _describe_repair(repair: RepairInfo) -> dict[str, object]:
-    statistics = repair.statistics
-    return {
-        "keyspace": repair.keyspace,
-        "state": repair.state.value,
-        "mode": repair.mode.value,
-        "ended_at": repair.ended_at,
-        "progress": repair.progress,
-        "rows_differing": statistics.rows_differing,
-        "rows_moved": statistics.rows_moved,
-        "find_bytes": statistics.find_bytes,
-        "move_bytes": statistics.move_bytes,
-    }

@@ -190,7 +190,7 @@ class RepairScheduler:
                     await self._repair(due_ranges)
             except AntiEntropyError as error:
                 logger.warning("failed to update the repair schedule: %s", error)
-            except Exception:  # A bug here or in the application's Membership must not stop scheduled repairs for good.
+            except Exception:  # A bug must not stop scheduled repairs for good.
                 logger.exception("unexpected error in the repair scheduler; retrying at the next check")
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._schedule.check_interval_seconds):

@@ -649,9 +649,8 @@ class ShardedNode:
             raise ClusterError(f"listen_web: {error}") from None
 
     def _serve_page(self, address: str) -> str:
-        from antientropy.repair.admin import build_repair_overview  # noqa: PLC0415 - as below
         from gossiper.web import WebPage  # noqa: PLC0415 - saves memory when the page is disabled
-        from gossiper_tools.kvstore.cluster.admin import build_ring_overview  # noqa: PLC0415 - as below
+        from gossiper_tools.kvstore.cluster.admin import build_repair_overview, build_ring_overview  # noqa: PLC0415
         from peerkit.http import WebListener  # noqa: PLC0415 - saves memory when the page is disabled
 
         loop = asyncio.get_running_loop()
