@@ -21,8 +21,8 @@ APPLICATION_EVENTS_MAX: Final = 50
 #: The number of keys that are kept of one change, and the length at which their values are truncated.
 KEYS_PER_EVENT_MAX: Final = 8
 VALUE_CHARS_MAX: Final = 100
-#: The prefix of the keys that a sharded node publishes for its own use.
-_INTERNAL_PREFIX: Final = "antientropy."
+#: The prefix of the keys that kvstore publishes for its own use.
+_INTERNAL_PREFIX: Final = "kvstore."
 
 
 class EventHistory:

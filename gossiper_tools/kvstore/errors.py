@@ -86,10 +86,3 @@ class RequestError(KvStoreError):
     """A read or a write failed on the node that coordinates it. A failed write may still take effect."""
 
     reason: Reason
-
-    def __init__(self, reason: Reason, message: str) -> None:
-        super().__init__(message, reason)
-        self.args = (reason, message)  # Each request of a batch gets a copy, which is built from these.
-
-    def __str__(self) -> str:
-        return str(self.args[1])

@@ -22,7 +22,7 @@ _STATE_LABELS: Final = {
 #: The statuses of former members, which gossip remembers for a limited time.
 _DEPARTED_STATUSES: Final = frozenset({"LEFT", "removed"})
 #: The gossip key that every sharded node publishes from its first message on.
-_ROSTER_DIGEST_KEY: Final = "antientropy.roster"
+_ROSTER_DIGEST_KEY: Final = "kvstore.roster"
 #: The prefix of the gossip keys by which a member serves a store of its application. A value is ``keyspace,store``.
 _REPLICA_KEY_PREFIX: Final = "REPLICA_"
 

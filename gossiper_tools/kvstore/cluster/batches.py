@@ -63,7 +63,7 @@ class Batcher(Generic[Request, Response]):
         """
         size = self._size_of(request)
         if self._queue and self._queue_size + size > QUEUED_BYTES_MAX:
-            raise RequestError(Reason.OVERLOADED, f"a queue is full ({len(self._queue)} waiting); try again later")
+            raise RequestError(f"a queue is full ({len(self._queue)} waiting); try again later", Reason.OVERLOADED)
         future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         self._queue.append((request, size, future))
         self._queue_size += size

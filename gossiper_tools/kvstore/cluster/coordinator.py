@@ -143,14 +143,14 @@ class Coordinator:
                 return 0
             columns = [result.versions for result in (await self._query(phase)).values()]
             if any(len(column) != len(keys) for column in columns):
-                raise RequestError(Reason.REPLICA_FAILURE, "a replica returned the wrong number of versions")
+                raise RequestError("a replica returned the wrong number of versions", Reason.REPLICA_FAILURE)
             versions.update(zip(keys, map(max, zip(*columns, strict=True)), strict=True))
             return len(keys)
 
         try:
             await self._run_phases(versions, read_versions)
         except TimeoutError as error:
-            raise RequestError(Reason.WRITE_TIMEOUT, f"{error}; nothing was written") from None
+            raise RequestError(f"{error}; nothing was written", Reason.WRITE_TIMEOUT) from None
         version_now, results = version_at(self._service.clock()), []
         rows: dict[bytes, Row] = {}
         for changes in requests:
@@ -161,7 +161,7 @@ class Coordinator:
         try:
             await self._store(rows, deadline, is_write_back=False)
         except TimeoutError as error:
-            raise RequestError(Reason.WRITE_TIMEOUT, f"{error}; the write may still be applied") from None
+            raise RequestError(f"{error}; the write may still be applied", Reason.WRITE_TIMEOUT) from None
         return results
 
     async def _mark_used(self) -> None:
@@ -169,7 +169,7 @@ class Coordinator:
         try:
             await self._ring.mark_used()
         except StoreError as error:
-            raise RequestError(Reason.STORAGE, f"cannot save the roster: {error}") from None
+            raise RequestError(f"cannot save the roster: {error}", Reason.STORAGE) from None
 
     async def _store(self, rows: Mapping[bytes, Row], deadline: float, *, is_write_back: bool) -> None:
         """Send ``rows`` to all live replicas, and wait until a write quorum has each of them on disk."""
@@ -184,7 +184,7 @@ class Coordinator:
                 if is_write_back or error.reason is Reason.STOPPING:
                     raise
                 # The other reasons promise that nothing was sent, but an earlier view may have received the rows.
-                raise RequestError(Reason.REPLICA_FAILURE, f"the replicas changed during the write: {error}") from None
+                raise RequestError(f"the replicas changed during the write: {error}", Reason.REPLICA_FAILURE) from None
             for host_id in view.writable - live_members:
                 self._exchange.record_missed_write(host_id)
             await self._collect(phase, sorted(live_members), view.is_write_quorum)
@@ -221,7 +221,7 @@ class Coordinator:
         try:
             await self._run_phases(dict.fromkeys(key for keys in requests for key in keys), read_rows)
         except TimeoutError as error:
-            raise RequestError(Reason.READ_TIMEOUT, str(error)) from None
+            raise RequestError(str(error), Reason.READ_TIMEOUT) from None
         return [[rows.get(key) for key in keys] for keys in requests]
 
     async def scan(self, *, local: bool) -> AsyncIterator[list[Row]]:
@@ -237,7 +237,7 @@ class Coordinator:
             try:
                 rows, partition, after_key = await self._scan_page(partition, after_key, local=local)
             except TimeoutError as error:
-                raise RequestError(Reason.READ_TIMEOUT, str(error)) from None
+                raise RequestError(str(error), Reason.READ_TIMEOUT) from None
             yield rows
 
     async def _scan_page(
@@ -279,7 +279,7 @@ class Coordinator:
                 for host_id, result in results.items()
             }
         except PeerMessageError as error:
-            raise RequestError(Reason.REPLICA_FAILURE, f"a replica returned an invalid row: {error}") from None
+            raise RequestError(f"a replica returned an invalid row: {error}", Reason.REPLICA_FAILURE) from None
         newest, unsafe_rows = reconcile(phase.view, replies)
         if unsafe_rows and not phase.is_local:
             await self._store({row.key: row for row in unsafe_rows}, phase.deadline, is_write_back=True)
@@ -293,7 +293,7 @@ class Coordinator:
                 message = (
                     f"this node has no complete copy of partition {min(phase.find_partitions())}; read from a quorum"
                 )
-                raise RequestError(Reason.INCOMPLETE, message)
+                raise RequestError(message, Reason.INCOMPLETE)
             return await self._collect(phase, [local_id], lambda host_ids: local_id in host_ids)
         live_members = await self._wait_for_replicas(phase, view.is_read_quorum)
 
@@ -335,7 +335,7 @@ class Coordinator:
     def _check_membership(self) -> None:
         # The replicas reject a coordinator that has left. Blaming them would keep the client from using another node.
         if self._ring.is_removed or self._ring.rejection:
-            raise RequestError(Reason.STOPPING, "this node does not belong to the cluster; use another node")
+            raise RequestError("this node does not belong to the cluster; use another node", Reason.STOPPING)
 
     async def _wait_for_replicas(self, phase: _Phase, is_quorum: Callable[[Collection[str]], bool]) -> set[str]:
         """Return the live members of the view if they form a quorum. Otherwise wait for a handoff, if that can help.
@@ -360,16 +360,16 @@ class Coordinator:
         required = view.write_quorum_size
         if live_count < required:
             raise RequestError(
-                Reason.NOT_ENOUGH_REPLICAS,
                 f"not enough replicas: need {required} of {max(view.factor, len(view.writable))}, {live_count} alive; "
                 "see `nodetool status`",
+                Reason.NOT_ENOUGH_REPLICAS,
             )
         # Without a read quorum, a newcomer needs every holder in order to fill.
         is_stuck = not all(map(self._ring.is_member_alive, view.writable)) or partition in roster.find_lost_partitions()
         if is_stuck or asyncio.get_running_loop().time() >= phase.deadline:
             raise RequestError(
-                Reason.INCOMPLETE,
                 f"too few live replicas of partition {partition} have all of their rows; see `nodetool netstats`",
+                Reason.INCOMPLETE,
             )
 
     async def _collect(
@@ -426,7 +426,7 @@ class Coordinator:
         )
         reasons = {error.reason for error in failures.values()}
         reason = min(reasons) if len(reasons) == 1 and reasons <= _PASSED_REASONS else Reason.REPLICA_FAILURE
-        return RequestError(reason, f"too many replicas failed: {details}")
+        return RequestError(f"too many replicas failed: {details}", reason)
 
     # --- calls ---
 
@@ -453,8 +453,8 @@ class Coordinator:
         except TimeoutError:
             raise TimeoutError("too few replicas responded in time") from None
         except (PeerMessageError, StoreError) as error:
-            raise RequestError(Reason.REPLICA_FAILURE, str(error)) from None
-        raise RequestError(Reason.REPLICA_FAILURE, "has another roster, and merging it failed")
+            raise RequestError(str(error), Reason.REPLICA_FAILURE) from None
+        raise RequestError("has another roster, and merging it failed", Reason.REPLICA_FAILURE)
 
     def _on_call_done(self, host_id: str, phase: _Phase, task: asyncio.Task[Result]) -> None:
         self._calls.discard(task)
@@ -494,7 +494,7 @@ class Coordinator:
             return await (self._replica.write(request) if method == "Write" else self._replica.read(request))
         member = self._ring.roster.members.get(host_id)
         if member is None:
-            raise RequestError(Reason.REPLICA_FAILURE, "was removed from the cluster")
+            raise RequestError("was removed from the cluster", Reason.REPLICA_FAILURE)
         connection = self._service.transport.connect(member.endpoint, CLUSTER_SERVICE)
         return await connection.unary(method, request, self._timeout_seconds)
 

@@ -86,7 +86,7 @@ class ReplicaLink:
             result = await (self._scans if operation.kind == ReadOperation.KIND_SCAN else self._reads).submit(operation)
         if result.outcome == Result.OUTCOME_FAILED:
             is_known = result.reason in tuple(Reason)
-            raise RequestError(Reason(result.reason) if is_known else Reason.REPLICA_FAILURE, result.detail)
+            raise RequestError(result.detail, Reason(result.reason) if is_known else Reason.REPLICA_FAILURE)
         return result
 
     async def merge_rosters(self) -> bool:
@@ -120,7 +120,7 @@ class ReplicaLink:
         except CallError as error:
             is_overloaded = error.code is grpc.StatusCode.RESOURCE_EXHAUSTED
             detail = "cannot be reached" if error.code is grpc.StatusCode.UNAVAILABLE else error.detail
-            raise RequestError(Reason.OVERLOADED if is_overloaded else Reason.REPLICA_FAILURE, detail) from None
+            raise RequestError(detail, Reason.OVERLOADED if is_overloaded else Reason.REPLICA_FAILURE) from None
         if not isinstance(response, pb.OperationResults) or not 1 <= len(response.results) <= len(operations):
             raise PeerMessageError(f"invalid response: expected 1 to {len(operations)} results")
         # An empty result must not count as an acknowledgment.

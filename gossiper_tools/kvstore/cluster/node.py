@@ -144,7 +144,7 @@ class ShardedNode:
         clock: Callable[[], float] = time.time,
     ) -> None:
         data_dir = gossiper.config.data_dir
-        # Each restart would otherwise leave a dead member in the roster, which blocks handoffs.
+        # Without a data directory, each restart would leave a dead member in the roster, which blocks handoffs.
         assert data_dir is not None  # noqa: S101 - KvStoreConfig sets it
         self.gossiper: Final = gossiper
         self.store: Final = store
@@ -209,6 +209,7 @@ class ShardedNode:
         gossiper.add_service(service.register)
         gossiper.add_service(self._add_cluster_service)
         gossiper.add_service(self._add_admin_services)
+        gossiper.metrics.add_source(tuple, metrics.TEXTS)  # Only the help texts are needed.
         gossiper.add_metadata(INITIAL_VALUES)
 
     # --- lifecycle ---
@@ -232,7 +233,7 @@ class ShardedNode:
             LifecycleError: The node has been started before.
         """
         if self._start_task is not None:
-            raise LifecycleError("a ShardedNode can be started only once; create a new one, with a new gossiper")
+            raise LifecycleError("this node has already been started; create a new one")
         self._start_task = asyncio.create_task(self._start(), name="kvstore node start")
         try:
             await asyncio.wait([self._start_task])
@@ -259,7 +260,7 @@ class ShardedNode:
         stack.push_async_callback(self._stop_gossiper)
         await self.gossiper.wait_joined()  # A node that has not found its cluster must not create a roster.
         self.gossiper.metrics.add_source(service.metrics.samples, TEXTS)
-        stack.callback(self.gossiper.metrics.add_source(self._reporter.collect_samples, metrics.TEXTS))
+        stack.callback(self.gossiper.metrics.add_source(self._reporter.collect_samples))
         self._reporter.report_start()
         await self._identity.open_ring()
         stack.push_async_callback(self._exchange.share_last_checkpoint)
@@ -435,7 +436,7 @@ class ShardedNode:
             size_bytes += len(key) + len(value or b"")
         if size_bytes > REQUEST_BYTES_MAX:
             message = f"a write may have {REQUEST_BYTES_MAX} bytes, got {size_bytes}; send smaller batches"
-            raise RequestError(Reason.INVALID_REQUEST, message)
+            raise RequestError(message, Reason.INVALID_REQUEST)
         return await self._coordinator.write(changes)
 
     async def read(self, keys: Sequence[bytes], *, local: bool = False) -> list[Row | None]:
@@ -477,10 +478,10 @@ class ShardedNode:
 
     def _check_request(self, keys: Collection[bytes]) -> None:
         if reason := self._commands.stop_reason:
-            raise RequestError(Reason.STOPPING, reason)
+            raise RequestError(reason, Reason.STOPPING)
         if len(keys) > KEYS_PER_REQUEST_MAX:
             message = f"a request may have {KEYS_PER_REQUEST_MAX} keys, got {len(keys)}; send smaller batches"
-            raise RequestError(Reason.INVALID_REQUEST, message)
+            raise RequestError(message, Reason.INVALID_REQUEST)
         for key in keys:
             _check_bytes("key", key, 1, KEY_BYTES_MAX)
 
@@ -682,10 +683,10 @@ async def _cancel_all(tasks: Collection[asyncio.Task[None]]) -> None:
 
 def _check_bytes(name: str, data: object, bytes_min: int, bytes_max: int) -> None:
     if not isinstance(data, bytes):
-        raise RequestError(Reason.INVALID_REQUEST, f"a {name} must be bytes, got {type(data).__name__}")
+        raise RequestError(f"a {name} must be bytes, got {type(data).__name__}", Reason.INVALID_REQUEST)
     if not bytes_min <= len(data) <= bytes_max:
         raise RequestError(
-            Reason.INVALID_REQUEST, f"a {name} must have {bytes_min} to {bytes_max} bytes, got {len(data)}"
+            f"a {name} must have {bytes_min} to {bytes_max} bytes, got {len(data)}", Reason.INVALID_REQUEST
         )
 
 

@@ -121,7 +121,7 @@ class LocalReplica:
     def _report_failure(self, action: str, error: StoreError) -> RequestError:
         # Clients never see the failure if the other replicas form a quorum.
         self._log_limiter.log(logger, logging.ERROR, action, "%s failed: %s", action, error)
-        return RequestError(Reason.STORAGE, f"{action} failed: {error}")
+        return RequestError(f"{action} failed: {error}", Reason.STORAGE)
 
     # --- reads ---
 
@@ -210,7 +210,7 @@ class LocalReplica:
         if write.is_write_back and ring.host_id not in ring.roster.views[next(iter(write.partitions))].complete:
             rejected_rows = [row for row in rejected_rows if not self._store.is_older_than_purge(row)]
         if rejected_rows:
-            return _encode_error(RequestError(Reason.TOO_OLD, _TOO_OLD_MESSAGE))
+            return _encode_error(RequestError(_TOO_OLD_MESSAGE, Reason.TOO_OLD))
         return Result(outcome=Result.OUTCOME_DONE)
 
     async def _commit(self, writes: list[_Write]) -> list[list[Row]]:

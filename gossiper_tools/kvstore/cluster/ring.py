@@ -46,11 +46,11 @@ from peerkit.tasks import shield_quietly
 logger = get_logger(__name__)
 
 #: The gossip key under which a member publishes the digest of its roster.
-DIGEST_KEY: Final = "antientropy.roster"
+DIGEST_KEY: Final = "kvstore.roster"
 #: The digest that a node publishes until it has opened its roster.
 NO_DIGEST: Final = "starting".ljust(16, ".")
 #: The gossip key that is "1" while a member that has started or lost rows is filling, and otherwise "0".
-JOINING_KEY: Final = "antientropy.joining"
+JOINING_KEY: Final = "kvstore.joining"
 #: The metadata entries that hold the roster, and the host ID of the member to which the store belongs.
 ROSTER_KEY: Final = "roster"
 HOST_ID_KEY: Final = "host_id"
@@ -75,7 +75,7 @@ def _find_writable(member: Member) -> Buckets:
 
 
 class Ring:
-    """The durable roster of one member, and the :class:`~antientropy.Membership` that follows from it.
+    """The durable roster of one member, and the ``Membership`` for repair that follows from it.
 
     Change it from the event loop only. ``roster`` is immutable and may be read from any thread.
 

@@ -97,3 +97,19 @@ def test_options_and_descriptions_refer_to_stores() -> None:
         assert [(await repair(store, primary_only=True)).store_count for store in (a, b)] == [2, 1]
         description = await get_service(a).describe("kv")
         assert (description.replication_factor, list(description.held_ratios.values())) == (2, [1.0] * 4)
+
+
+@pytest.mark.parametrize("restriction", ["stores", "tokens", "preview"])
+def test_repair_of_only_some_stores_or_rows_leaves_the_due_one_due(restriction: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, c = await start(cluster, {}, {}, {}, interval_seconds=3600)
+        c.rows["key"] = (1, "not pushed")
+        options: dict[str, dict[str, Any]] = {
+            "stores": {"peers": (a.member.endpoint,)},
+            "tokens": {"token_ranges": (TokenRange(0, 9),)},
+            "preview": {"mode": RepairMode.PREVIEW},
+        }
+        assert ((await repair(b, **options[restriction])).state, a.rows) == (RepairState.COMPLETED, {})
+        await asyncio.sleep(100)
+        assert a.rows == b.rows == c.rows

@@ -1,4 +1,4 @@
-"""The ``--store`` mode, which runs real :class:`~antientropy.ShardedNode` objects through faults and handoffs.
+"""The ``--store`` mode, which runs real ``ShardedNode`` objects through faults and handoffs.
 
 Clients read and write a few keys (``clients``) while an operator changes the cluster and things fail (``faults``). The
 history of each key must be linearizable (``history``), and every change to a store is checked against what the clients

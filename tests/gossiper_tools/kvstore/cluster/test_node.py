@@ -444,7 +444,7 @@ async def test_gossip_does_not_remove_the_only_complete_replica(cluster: Sharded
 async def test_node_announces_its_store_in_its_first_message(cluster: ShardedCluster) -> None:
     """Otherwise a node that has lost its store takes a starting peer for a plain member, and creates a new cluster."""
     await cluster.start(1)
-    assert "antientropy.roster" in dict(cluster[1].gossiper.config.metadata)
+    assert "kvstore.roster" in dict(cluster[1].gossiper.config.metadata)
     with pytest.raises(LifecycleError, match="publish"):
         cluster[1].gossiper.add_metadata({"late": "value"})
 
@@ -465,7 +465,7 @@ async def test_full_metadata_does_not_keep_a_node_from_announcing_its_roster(clu
     await cluster.settle()
     await asyncio.sleep(30)
     first, second, _ = sorted(cluster[2].gossiper.members(), key=lambda member: member.endpoint)
-    assert first.get("antientropy.roster") == second.get("antientropy.roster")
+    assert first.get("kvstore.roster") == second.get("antientropy.roster")
     assert float(first.get("LOAD") or "") == cluster.stores[1].stored_bytes
 
 
