@@ -200,24 +200,24 @@ class ValidateResponse(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         OUTCOME_UNSPECIFIED: ValidateResponse._Outcome.ValueType  # 0
         """The coordinator rejects a response with this value, so that a missing field never reads as "in sync"."""
-        OUTCOME_EQUAL: ValidateResponse._Outcome.ValueType  # 1
-        OUTCOME_UNEQUAL: ValidateResponse._Outcome.ValueType  # 2
+        OUTCOME_UNEQUAL: ValidateResponse._Outcome.ValueType  # 1
         """The range needs a session: the roots differ or cannot be compared yet, or another session is open."""
-        OUTCOME_NOT_HELD: ValidateResponse._Outcome.ValueType  # 3
+        OUTCOME_NOT_HELD: ValidateResponse._Outcome.ValueType  # 2
         """The participant does not hold the whole range."""
-        OUTCOME_DISPUTED: ValidateResponse._Outcome.ValueType  # 4
+        OUTCOME_DISPUTED: ValidateResponse._Outcome.ValueType  # 3
         """The participant sees different replicas."""
+        OUTCOME_EQUAL: ValidateResponse._Outcome.ValueType  # 4
 
     class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper): ...
     OUTCOME_UNSPECIFIED: ValidateResponse.Outcome.ValueType  # 0
     """The coordinator rejects a response with this value, so that a missing field never reads as "in sync"."""
-    OUTCOME_EQUAL: ValidateResponse.Outcome.ValueType  # 1
-    OUTCOME_UNEQUAL: ValidateResponse.Outcome.ValueType  # 2
+    OUTCOME_UNEQUAL: ValidateResponse.Outcome.ValueType  # 1
     """The range needs a session: the roots differ or cannot be compared yet, or another session is open."""
-    OUTCOME_NOT_HELD: ValidateResponse.Outcome.ValueType  # 3
+    OUTCOME_NOT_HELD: ValidateResponse.Outcome.ValueType  # 2
     """The participant does not hold the whole range."""
-    OUTCOME_DISPUTED: ValidateResponse.Outcome.ValueType  # 4
+    OUTCOME_DISPUTED: ValidateResponse.Outcome.ValueType  # 3
     """The participant sees different replicas."""
+    OUTCOME_EQUAL: ValidateResponse.Outcome.ValueType  # 4
 
     @_typing.final
     class Range(_message.Message):

@@ -139,7 +139,7 @@ class NodeClient:
         Raises:
             TimeoutError: The operation did not finish within ``timeout_seconds``.
         """
-        stream = getattr(self._ring, method)(getattr(repair_pb2, f"{method}Request")(**fields), timeout=timeout_seconds)
+        stream = getattr(self._ring, method)(getattr(ring_pb2, f"{method}Request")(**fields), timeout=timeout_seconds)
         try:
             yield from self.read_updates(stream)
         except grpc.RpcError as error:
@@ -184,7 +184,7 @@ class NodeClient:
             yield update
 
     def _call(self, stub: object, service: str, method: str, wait_seconds: float, fields: dict[str, Any]) -> Any:
-        messages = gossip_pb2 if stub is self._gossip else repair_pb2
+        messages = {self._gossip: gossip_pb2, self._ring: ring_pb2}.get(stub, repair_pb2)
         request = getattr(messages, f"{method}Request")(**fields)
         try:
             return getattr(stub, method)(request, timeout=self.timeout_seconds + wait_seconds)

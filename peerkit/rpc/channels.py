@@ -583,13 +583,24 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None) -> str
     Raises:
         ListenError: If the port is in use, if the address does not belong to this machine, or if it is reachable from
             other machines while no secret is set.
-    """  # noqa: DOC501 - make_listen_error returns a ListenError
+    """
+    if tls is not None and server not in _authorizing_servers:
+        raise ListenError("this server would not check roles or the deny list; create it with new_server(tls=...)")
+    credentials = None if tls is None else tls.server_credentials()
+    return await _bind(endpoint, tls, lambda address, port: _add_port(server, address, port, credentials))
+
+
+async def check_can_listen(endpoint: str, tls: Tls | None) -> None:
+    """Raise the ``ListenError`` that :func:`listen` would raise now, without occupying the port."""
+    await _bind(endpoint, tls, lambda _address, port: port)
+
+
+async def _bind(endpoint: str, tls: Tls | None, add_port: Callable[[str, int], int]) -> str:
+    """Call ``add_port`` with each usable address of ``endpoint``, and return the endpoint with the bound port."""
     host, _, port_text = endpoint.rpartition(":")
     port = int(port_text)
     if not host:
         raise ListenError(f"cannot listen on {endpoint}: specify a host, such as 127.0.0.1:{port}")
-    if tls is not None and server not in _authorizing_servers:
-        raise ListenError("this server would not check roles or the deny list; create it with new_server(tls=...)")
     addresses = await _resolve_listen_host(host, port)
     try:
         if tls is not None:
@@ -599,13 +610,12 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None) -> str
         raise ListenError(str(error)) from None
     unavailable_error: OSError | None = None
     is_bound = False
-    credentials = None if tls is None else tls.server_credentials()
     for address in addresses:
         address_text = f"[{address}]" if ":" in address else address
         try:
             async with _lock_port(address, port):
                 _try_to_bind(address, port)
-                port = _add_port(server, address, port, credentials)
+                port = add_port(address, port)
         except OSError as error:
             if error.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
                 raise make_listen_error(f"{address_text}:{port}", error.errno) from error

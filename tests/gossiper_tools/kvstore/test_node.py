@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import grpc
 import pytest
-from kv_nodes import fails_with, wait_until
+from kv_nodes import InProcessNodes, fails_with, wait_until
 from raw_channels import open_member_channel
 
 from antientropy.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -169,3 +169,12 @@ async def test_failed_start_releases_all_resources(tmp_path: Path, listener: str
     # The directory and the ports can be reused immediately.
     async with KvStoreNode(make_config(tmp_path)) as node:
         assert node.addresses.peers
+
+
+@pytest.mark.parametrize("setting", ["listen_clients", "listen_web"])
+async def test_node_whose_port_is_in_use_does_not_join(setting: str, tmp_path: Path) -> None:
+    async with InProcessNodes(tmp_path) as nodes:
+        (first,) = await nodes.start_cluster("a")
+        with pytest.raises(StartError, match=f"{setting}: .*in use"):
+            await nodes.start("b", seeds=(first.addresses.peers,), **{setting: first.addresses.clients})
+        assert len(first.sharded.roster.members) == len(first.gossiper.members()) == 1

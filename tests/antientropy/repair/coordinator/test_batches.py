@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
+from typing import Any
 
 import grpc
 import pytest
@@ -85,6 +86,16 @@ async def test_invalid_reply_to_validate_confirms_nothing_and_the_others_are_rep
     assert cluster[0].rows() == cluster[1].rows() != cluster[2].rows()
     assert read_repaired(cluster) == before
     assert all(summary.repaired_at is None for summary in await cluster[0].service.summarize("kv"))
+
+
+@pytest.mark.parametrize("number", range(4))
+async def test_no_outcome_of_an_earlier_build_reads_as_equal(cluster: Cluster, number: Any) -> None:
+    """Those sent 0 for equal ranges, and 1 to 3 for all others."""
+    replace_reply(cluster, "Validate", lambda: pb.ValidateResponse(ranges=[Entry(outcome=number)] * 2))
+    cluster[0].store.apply([Row(b"not on the third", int(cluster.clock()), b"")])
+    cluster[1].store.apply(cluster[0].store.scan())
+    last = (await run_repair(cluster[0]))[-1]
+    assert last.state is RepairState.PARTIAL or cluster.is_converged()
 
 
 async def test_peer_cannot_bring_a_purge_forward_or_block_writes_with_excessive_watermarks(cluster: Cluster) -> None:
