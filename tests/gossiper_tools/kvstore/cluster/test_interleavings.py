@@ -64,7 +64,7 @@ async def open_session(cluster: ShardedCluster, key: bytes) -> bool:
     """Request a session on node 2 for the partition of ``key``, in the name of node 1. Return True if it is opened."""
     request = make_compare_request(EMPTY_ROOT, SESSION, keyspace=cluster[2].keyspace, owner=cluster.endpoint(1))
     write_range(request, PARTITION_RANGES[partition_of(key)])
-    response = await cluster[2].cluster_handler.unary("Compare", request, cluster.endpoint(1))
+    response = await cluster[2].repair_service.peer_service.unary("Compare", request, cluster.endpoint(1))
     assert isinstance(response, CompareResponse)
     return not response.HasField("rejection")
 
