@@ -154,7 +154,7 @@ async def test_busy_application_cannot_push_a_failure_out_of_the_bounded_history
     await asyncio.sleep(10)
     for number in range(history.APPLICATION_EVENTS_MAX + 1):
         await observer.publish({f"key{key}": f"{number:<1000}" for key in range(history.KEYS_PER_EVENT_MAX + 2)})
-        await observer.publish({"LOAD": str(number), "antientropy.checkpoint": str(number)})
+        await observer.publish({"LOAD": str(number), "kvstore.roster": str(number)})
     events = recorded.list_events()
     changes = [event for event in events if event["event"] == "changed"]
     assert [event["endpoint"] for event in events if event["event"] == "dead"] == [victim.endpoint]

@@ -37,19 +37,20 @@ _NAMED_FAULTS_MAX: Final = 5
 #: The highest progress of a repair that has not completed.
 _PROGRESS_MAX: Final = 0.99
 _LOST_REASON: Final = "tokens not covered, because their partitions are lost; see 'nodetool help recreate'"
+_NEW_OWNER_REASON: Final = "a new owner has no copy of these tokens yet; run the repair again after the handoff"
 _COUNTERS: Final = tuple(entry.name for entry in fields(RepairStatistics) if isinstance(entry.default, int))
 _STATES: Final = {pb.RepairState.Value(f"REPAIR_STATE_{state.name}"): state for state in RepairState}
 
 
 @dataclass(slots=True)
 class Assignment:
-    """The selected ranges, each of which either has one coordinator or cannot be covered."""
+    """The selected ranges, the coordinator of each, and those that cannot be covered in full."""
 
     selected: list[TokenRange] = field(default_factory=list)
     parts: dict[str, list[SelectedRange]] = field(default_factory=dict)
     """The ascending ranges of each coordinator."""
     uncovered: dict[str, list[TokenRange]] = field(default_factory=dict)
-    """The ranges without a coordinator, by reason."""
+    """The ranges that lack a coordinator or a replica, by reason."""
 
 
 def assign_ranges(service: RepairService, roster: Roster, keyspace: str, options: RepairOptions) -> Assignment:
@@ -69,6 +70,7 @@ def assign_ranges(service: RepairService, roster: Roster, keyspace: str, options
         ring.append(ReplicatedRange(token_range, tuple(replicas), primary=""))
 
     lost = set(roster.find_lost_partitions())
+    wants_all_owners = not (options.force or options.peers or options.datacenters)
     candidates: dict[SelectedRange, set[str]] = {}
     for selection in select_ranges(keyspace, options, membership, ring):
         participants = {local_endpoint, *selection.peers}.intersection(selection.replicas)
@@ -82,6 +84,11 @@ def assign_ranges(service: RepairService, roster: Roster, keyspace: str, options
             if partition in lost:  # Its copies may be equal only because all of them lack the rows.
                 assignment.uncovered.setdefault(_LOST_REASON, []).append(token_range)
                 continue
+            # The other copies are still repaired, but the result must not suggest that every owner has the rows.
+            if wants_all_owners and not set(roster.owners[partition]) <= set(
+                roster.find_members(partition, LISTED_STATES)
+            ):
+                assignment.uncovered.setdefault(_NEW_OWNER_REASON, []).append(token_range)
             holders = roster.find_members(partition, HOLDING_STATES)
             coordinators = live.intersection(roster.endpoints[host_id] for host_id in holders)
             # Even with `force`, a replica that was compared with no other must not be reported as in sync.

@@ -465,7 +465,7 @@ async def test_full_metadata_does_not_keep_a_node_from_announcing_its_roster(clu
     await cluster.settle()
     await asyncio.sleep(30)
     first, second, _ = sorted(cluster[2].gossiper.members(), key=lambda member: member.endpoint)
-    assert first.get("kvstore.roster") == second.get("antientropy.roster")
+    assert first.get("kvstore.roster") == second.get("kvstore.roster")
     assert float(first.get("LOAD") or "") == cluster.stores[1].stored_bytes
 
 
