@@ -32,6 +32,7 @@ SIMULATED: Final = (
     "detection",
     "detector_quality",
     "spread",
+    "data_centers",
     "sharded_balance",
 )
 #: The benchmarks that depend on real time. They run one after the other.

@@ -39,7 +39,9 @@ def imitate_cassandra(variant: str) -> AbstractContextManager[object]:
     return mock.patch.object(RumourQueue, "add_changes", _ignore_changes)
 
 
-class _Network(MemoryNetwork):
+class PowerOffNetwork(MemoryNetwork):
+    """A network on which a member always fails together with its host."""
+
     def kill(self, endpoint: str, *, host: bool = False) -> None:  # noqa: ARG002 - overrides the method
         """Power off the host of a member that stops, so that no connection is refused or reset."""
         super().kill(endpoint, host=True)
@@ -54,7 +56,7 @@ class ObservedCluster(MemoryCluster):
 
     def __init__(self, *, seed: int = 1, **config: Any) -> None:
         super().__init__(seed=seed, data_dir=None, **config)
-        self.network = self._network = _Network()
+        self.network = self._network = PowerOffNetwork()
         self.members: list[AsyncGossiper] = []
         self.loss_rate = 0.0
         self.dead_endpoints: set[str] = set()
