@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from benchmarks import (
+    data_centers,
     detection,
     detector_quality,
     digests,
@@ -282,6 +283,21 @@ def test_survivors_detect_a_correlated_failure() -> None:
     seconds, convicted = run_virtual(detection.measure_correlated(12, 0.5, 1))
     assert 2 < seconds < 30
     assert convicted == 0
+
+
+def test_most_gossip_of_three_data_centers_crosses_the_wan() -> None:
+    idle, changing = run_virtual(data_centers.measure_traffic(2)).values()
+    assert 50 < idle["wan_percent"] < 100
+    assert 0 < idle["wan_bytes_per_second"] < changing["wan_bytes_per_second"]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_outage_of_a_data_center_spares_the_others(is_lost: bool) -> None:
+    result = run_virtual(data_centers.measure_outage(2, 0, is_lost=is_lost))
+    assert 2 < result["known_seconds"] < 30
+    assert (result["convicted_in_own_center"], result["other_jobs_no_leader_seconds"]) == (0, 0)
+    assert result["own_job_no_leader_seconds"] == (pytest.approx(65, abs=5) if is_lost else 0)
+    assert max(result["cluster_job_no_leader_seconds"], result["heal_seconds"]) < 30
 
 
 def test_only_gossiper_learns_a_recurring_pause() -> None:
