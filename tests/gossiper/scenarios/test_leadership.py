@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import pairwise
 
 import pytest
 from members import DROP_FAULT, Members, cluster_of, end_gossip
 
-from gossiper import AsyncGossiper, Leader, LeaderChanged
+from gossiper import AsyncGossiper, Leader, LeaderChanged, Run
 from gossiper.coordination.roles import parse_claims
 from gossiper.limits import TOKEN_MAX
 from gossiper.testing import Crossing, Fault
@@ -539,4 +540,86 @@ async def test_members_stay_together_if_their_seed_goes_as_soon_as_they_have_sta
     await asyncio.gather(*(cluster.start_node() for _ in range(3)))
     await (cluster.stop if is_clean else cluster.kill)(seed)
     await cluster.converged()
+    await elect(cluster)
+
+
+# -- members that are not candidates -----------------------------------------------------------------------------------
+
+
+async def start_two_workers_and_five_others(
+    cluster: Members, **settings: int
+) -> tuple[AsyncGossiper, AsyncGossiper, list[AsyncGossiper], int]:
+    """Return the leader, the other candidate, the members that are not candidates, and the token."""
+    others = [await cluster.start_node(**settings) for _ in range(5)]
+    workers = [await cluster.start_node(metadata=WORKERS, **settings) for _ in range(2)]
+    await cluster.converged()
+    leader, token = await elect(cluster)
+    return leader, workers[workers[0] is leader], others, token
+
+
+@pytest.mark.parametrize("other_candidate", ["running", "stopped", "killed"])
+@cluster_of(0)
+async def test_leader_stays_in_a_minority_if_no_candidate_is_on_the_other_side(
+    cluster: Members, other_candidate: str
+) -> None:
+    leader, worker, others, token = await start_two_workers_and_five_others(cluster)
+    if other_candidate != "running":
+        await (cluster.stop if other_candidate == "stopped" else cluster.kill)(worker)
+    cluster.partition(others, [member for member in cluster.nodes if member not in others])
+    await assert_leader_stays(cluster, leader, token, 40)
+    await cluster.heal()
+    await assert_leader_stays(cluster, leader, token, 30)
+    assert list_named(cluster) == {(leader.endpoint, token)}
+
+
+@cluster_of(0)
+async def test_job_keeps_running_in_a_minority_that_has_all_candidates(cluster: Members) -> None:
+    leader, worker, others, _ = await start_two_workers_and_five_others(cluster)
+    periods: list[float] = []
+
+    async def job(run: Run) -> None:
+        periods.append(run.period.timestamp())
+
+    leader.run_periodically("report", job, interval_seconds=2)
+    await cluster.wait_until(lambda: periods)
+    cluster.partition(others, [leader, worker])
+    await asyncio.sleep(40)
+    assert len(periods) >= 20
+    assert {later - earlier for earlier, later in pairwise(periods)} == {2}
+
+
+@cluster_of(0)
+async def test_leader_in_a_minority_resigns_if_one_candidate_is_on_the_other_side(cluster: Members) -> None:
+    leader, worker, others, token = await start_two_workers_and_five_others(cluster)
+    cluster.partition([worker, *others[1:]], [leader, others[0]])
+    await asyncio.sleep(30)
+    assert [(claim.endpoint, claim.token > token) for claim in list_claims(cluster)] == [(worker.endpoint, True)]
+
+
+@cluster_of(0)
+async def test_min_members_applies_to_a_minority_that_has_all_candidates(cluster: Members) -> None:
+    leader, worker, others, _ = await start_two_workers_and_five_others(cluster, min_members=3)
+    cluster.partition(others, [leader, worker])
+    await asyncio.sleep(30)
+    assert list_claims(cluster) == []
+
+
+@cluster_of(0)
+async def test_minority_that_has_all_candidates_fills_no_vacancy_at_first(cluster: Members) -> None:
+    leader, worker, others, _ = await start_two_workers_and_five_others(cluster)
+    cluster.partition(others, [leader, worker])
+    await asyncio.sleep(15)
+    await cluster.stop(leader)
+    await asyncio.sleep(20)
+    assert list_claims(cluster) == []
+    await cluster.wait_until(lambda: list_claims(cluster), timeout_seconds=90)
+
+
+@cluster_of(0)
+async def test_candidate_that_starts_on_the_other_side_leads_too_until_the_partition_heals(cluster: Members) -> None:
+    leader, worker, others, _ = await start_two_workers_and_five_others(cluster)
+    cluster.partition(others, [leader, worker])
+    await others[0].publish(dict(WORKERS))
+    await cluster.wait_until(lambda: len(list_claims(cluster)) == 2)
+    await cluster.heal()
     await elect(cluster)

@@ -199,6 +199,7 @@ def test_convicted_leader_resigns() -> None:
 
 def test_leader_without_a_majority_stops_work_and_then_resigns() -> None:
     node = create_leader(2)
+    node.learn(B, role=ROLE)
     node.lose(A, B)
     assert not node.leadership.may_start_work(ROLE)
     assert not node.leadership.has_undelivered_resignation

@@ -48,6 +48,7 @@ def test_candidate_needs_replies_from_half_of_the_members(size: int, supporter_c
 def test_leader_needs_half_of_the_members(size: int, does_lead: bool) -> None:
     node = Pollster(size)
     node.wait_for_claim()
+    node.learn(node.peers[-1], role=ROLE)  # Otherwise no successor could be elected.
     since = node.seconds
     node.lose(*node.peers[(size - 1) // 2 :])
     node.run(5)
