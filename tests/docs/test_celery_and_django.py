@@ -11,7 +11,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from functools import partial
 from itertools import pairwise
@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import httpx
 import pytest
 from celery import Celery
 from example_programs import CLIENT, EXAMPLES, Program, Programs
@@ -225,6 +226,46 @@ def test_django_guide_survives_a_crash(project: Project, shop: Shop, tmp_path: P
     process_id, token = project.wait_for_runs(server, output)
     os.kill(process_id, signal.SIGKILL)
     assert project.wait_for_runs(server, output, above_token=token)[0] != process_id
+
+
+VIEWS = """
+from django.http import JsonResponse
+from django.urls import path
+from antientropy import SharedMap
+from mysite.cluster import g
+
+prices = SharedMap(g, "prices", path="data")
+urlpatterns = [path("", lambda request: JsonResponse(prices.copy()))]
+"""
+
+
+@pytest.mark.parametrize("starter", ["middleware", "gunicorn hook", "lifespan"])
+def test_django_app_can_create_a_map_beside_its_views(
+    starter: str, project: Project, shop: Shop, tmp_path: Path, eventually: Eventually
+) -> None:
+    subprocess.run([sys.executable, "-m", "django", *find_command("startproject")[1:]], cwd=tmp_path, check=True)
+    project.save("mysite/cluster.py", find_example(PAGE, "clearsessions"))
+    project.save("mysite/urls.py", VIEWS)
+    with (tmp_path / "mysite/settings.py").open("a") as settings:
+        settings.write(find_example(PAGE, "MIDDLEWARE.insert"))
+    port = shop.programs.port()
+    if starter == "gunicorn hook":
+        project.save("gunicorn.conf.py", find_example(PAGE, "post_worker_init"))
+    if starter == "lifespan":
+        with (tmp_path / "mysite/asgi.py").open("a") as asgi:
+            asgi.write(find_example(PAGE, "django_application"))
+        project.start("server", "uvicorn", "mysite.asgi:application", "--port", str(port))
+    else:
+        project.start("server", "gunicorn", "mysite.wsgi", "--bind", f"127.0.0.1:{port}")
+    statuses: list[int] = []
+
+    def has_replied_twice() -> bool:
+        with suppress(httpx.TransportError):
+            statuses.append(CLIENT.get(f"http://127.0.0.1:{port}/", timeout=30).status_code)
+        return len(statuses) == 2
+
+    eventually(has_replied_twice)
+    assert statuses == [200, 200]
 
 
 def test_celery_job_survives_a_crash_a_reload_and_a_restart(redis_url: str, drill: JobDrill, tmp_path: Path) -> None:
