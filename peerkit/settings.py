@@ -16,6 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+#: The environment variable through which an isolated test isolates its subprocesses. It is not a setting.
+ISOLATED_VARIABLE: Final = "GOSSIPER_ISOLATED"
 #: The maximum number of characters of a value that an error message shows.
 _DISPLAY_LENGTH_MAX: Final = 60
 #: The minimum similarity (0 to 1) of a suggested key. Below it, a shared suffix such as ``_seconds`` could match.
@@ -121,6 +123,11 @@ def build(
     raise SettingsError([f"{prefixes[key]}: {problem}" for key, problem in keyed_problems], problems)
 
 
+def is_in_isolated_test() -> bool:
+    """Return True in a process that an isolated test has started, which must not reach the developer's cluster."""
+    return os.environ.get(ISOLATED_VARIABLE, "0") not in {"", "0"}
+
+
 def build_from_environment(
     cls: type[_T], values: Mapping[str, object], prefix: str, *, is_read: Callable[[str], bool]
 ) -> _T:
@@ -140,7 +147,8 @@ def build_from_environment(
     for name, text in os.environ.items():
         # Kubernetes defines *_PORT and *_SERVICE_* variables for every service, and its name may match the prefix.
         key = name.removeprefix(prefix).lower()
-        if name.startswith(prefix) and "_PORT" not in name and "_SERVICE_" not in name and is_read(key):
+        is_setting = "_PORT" not in name and "_SERVICE_" not in name and name != ISOLATED_VARIABLE
+        if name.startswith(prefix) and is_setting and is_read(key):
             overrides[key] = text
             with suppress(ValueError, KeyError):  # On failure, build() rejects the raw string.
                 overrides[key] = _get_field_types(hints[key])[0].parse(text)

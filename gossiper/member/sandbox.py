@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import os
 import secrets
 import threading
 from collections.abc import Callable, Iterator
@@ -15,7 +17,11 @@ from weakref import WeakSet
 from gossiper.config import GossipConfig
 from gossiper.errors import DeliveryError, LifecycleError
 from gossiper.member.runner import ProtocolRunner
+from peerkit.logs import get_logger
+from peerkit.settings import ISOLATED_VARIABLE, is_in_isolated_test
 from peerkit.tls.secret import generate_secret
+
+logger = get_logger(__name__)
 
 #: The gossip interval in a test.
 INTERVAL_SECONDS: Final = 0.1
@@ -67,6 +73,7 @@ class Sandbox:
     outsiders: ClassVar[WeakSet[ProtocolRunner]] = WeakSet()
     """The members that have started without a sandbox."""
     _open: ClassVar[list[Sandbox]] = []
+    _creation_lock: ClassVar[threading.Lock] = threading.Lock()
 
     def __init__(self) -> None:
         if names := [runner.config.cluster_name for runner in self.outsiders if runner.running]:
@@ -77,6 +84,23 @@ class Sandbox:
         self._clusters: dict[str, IsolatedCluster] = {}
         self._exit_stack = ExitStack()
         self._open.append(self)
+
+    @classmethod
+    def find_active(cls) -> Sandbox | None:
+        """Return the sandbox in which a member starts now. A subprocess of a test gets its own, until it exits."""
+        if cls.active is None and is_in_isolated_test():
+            with cls._creation_lock:
+                if cls.active is None:
+                    cls.active = cls()
+                    atexit.register(cls.active._close_at_exit, os.getpid())  # noqa: SLF001 - the same class
+                    logger.warning(
+                        "%s is set, so this process joins no other, and its maps are temporary", ISOLATED_VARIABLE
+                    )
+        return cls.active
+
+    def _close_at_exit(self, process_id: int) -> None:
+        if process_id == os.getpid():  # A forked child must not stop the members of its parent.
+            self.close()
 
     @contextmanager
     def activate(self) -> Iterator[None]:

@@ -10,6 +10,7 @@ from typing import Final
 from gossiper_tools.nodetool.connection import NodeClient
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, UnreachableError, WrongClusterError
 from peerkit.port_ranges import choose_ports
+from peerkit.settings import ISOLATED_VARIABLE, is_in_isolated_test
 from peerkit.tls.settings import SecuritySettings, list_choices, read_environment
 
 #: The open ports share ``--timeout``, so that a paused process does not use it up, but each gets at least this long.
@@ -25,8 +26,11 @@ def find_member_port(
 
     Raises:
         UnreachableError: No member responded.
-        NodetoolError: ``must_be_unique`` is set, and the command could refer to several members.
+        NodetoolError: ``must_be_unique`` is set, and the command could refer to several members. Also in a test.
     """
+    if is_in_isolated_test():  # The ports of the name belong to the development server.
+        message = f"cannot search for {cluster!r} in an isolated test ({ISOLATED_VARIABLE} is set); use -p instead"
+        raise NodetoolError(message, ExitStatus.USAGE)
     ports = choose_ports(cluster, 0 if list_choices(security) or list_choices(read_environment()) else os.geteuid())
     open_ports = list(filter(_is_open, ports))
     seconds = min(timeout_seconds, max(_PROBE_SECONDS_MIN, timeout_seconds / (len(open_ports) or 1)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -135,3 +136,56 @@ def test_job_runs_without_the_members_that_production_requires(eventually: Calla
     with isolated(), Gossiper("shop", min_members=3) as g:
         g.run_while_leader("job", tenures.append)
         eventually(lambda: tenures)
+
+
+COMMAND = """
+from antientropy import SharedMap
+from gossiper import Gossiper
+
+g = Gossiper("shop")
+flags = SharedMap(g, "flags", path="data")
+g.start()
+print(flags.copy())
+flags.clear()
+flags["from the test"] = True
+"""
+STARTS_SUBPROCESSES = """
+import os, subprocess, sys
+
+def test_command(tmp_path):
+    for _ in range(2):
+        environment = os.environ | {"TMPDIR": str(tmp_path)}
+        command = subprocess.run([sys.executable, "command.py"], capture_output=True, text=True, env=environment)
+        assert (command.returncode, command.stdout, command.stderr.count("\\n")) == (0, "{}\\n", 1), command.stderr
+        assert "GOSSIPER_ISOLATED" in command.stderr
+        assert list(tmp_path.iterdir()) == []
+
+def test_nodetool():
+    arguments = ["-m", "gossiper_tools.nodetool", "--cluster", "shop", "deleteentry", "flags", "real"]
+    nodetool = subprocess.run([sys.executable, *arguments], capture_output=True, text=True)
+    assert (nodetool.returncode, "isolated" in nodetool.stderr) == (2, True)
+"""
+
+
+@pytest.mark.slow
+def test_subprocess_of_a_test_touches_neither_the_development_server_nor_its_files(tmp_path: Path) -> None:
+    (tmp_path / "command.py").write_text(COMMAND)
+    (tmp_path / "test_subprocesses.py").write_text(STARTS_SUBPROCESSES)
+    with ExitStack() as exit_stack:
+        programs = Programs(tmp_path, exit_stack)
+        programs.working_directory = tmp_path
+        server = Gossiper("shop", listen=programs.environment["GOSSIPER_LISTEN"])
+        flags = SharedMap(server, "flags", path=tmp_path / "data")
+        with server:
+            flags["real"] = True
+            program = programs.start("log", "-m", "pytest", "-q", "-p", "gossiper.testing.plugin")
+            assert program.process.wait(100) == 0, program.log
+            assert (flags.copy(), len(server.members())) == ({"real": True}, 1)
+
+
+def test_variable_is_set_only_during_the_context_and_is_no_setting() -> None:
+    with isolated():
+        with isolated():
+            Gossiper("shop")
+        assert os.environ["GOSSIPER_ISOLATED"] == "1"
+    assert "GOSSIPER_ISOLATED" not in os.environ
