@@ -22,6 +22,7 @@ OLD_REQUESTS: Final = DATA / "gossip_protocol_2_requests.txt"
 A, B, C = "127.0.0.1:7000", "127.0.0.2:7000", "[::1]:7000"
 GENERATION: Final = 1_700_000_000
 AS_OF_MS: Final = 1_700_000_009_500
+ADVICE: Final = "the wire format has changed; add a protocol version, and record it in CHANGELOG.md"
 
 
 SENDER = m.Sender("shop", 3, A, GENERATION, version_min=3, version_max=3)
@@ -93,11 +94,11 @@ def read_recording(path: Path = RECORDING) -> dict[str, bytes]:
 def test_recorded_message_is_encoded_and_decoded_as_before(name: str) -> None:
     message, data, kind = MESSAGES[name], read_recording()[name], name.partition(".")[0]
     assert codec.KINDS[type(message)] == kind
-    assert codec.encode(message) == data
+    assert codec.encode(message) == data, ADVICE
     decoded = (
         codec.DECODERS[kind](data) if kind in codec.DECODERS else codec.decode_reply_to(REQUEST_BY_REPLY[kind], data)
     )
-    assert decoded == message
+    assert decoded == message, ADVICE
 
 
 def test_every_message_type_is_recorded() -> None:
