@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import re
-import statistics
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, TypeVar
@@ -75,6 +74,17 @@ def _format_repair_row(title: str, result: Json, missed: int, figure: str, forma
     return _format_row(title, values, ("Cassandra",), format_value, min)
 
 
+def _format_stall_row(traces: list[Json]) -> str:
+    """Return the row for a member that stalls every minute. No detector is the best in both figures."""
+    (detectors,) = (trace["detectors"] for trace in traces if trace["title"].startswith("6 s pause every minute"))
+    cells = {
+        name.removesuffix(", reimplemented"): f"{figures['mistakes']} / {figures['detection_seconds']:.1f} s"
+        for name, figures in detectors.items()
+    }
+    title = "A member stalls for 6 s every minute: false suspicions in 6 h / time to detect its death ³"
+    return f"| {title} | {cells['gossiper']} | Akka {cells['Akka']}, Cassandra {cells['Cassandra']} |"
+
+
 def build_summary(results: Json) -> str:
     """Return the table of the README."""
     digests, members = results["digests"]["cases"], results["processes"]["members"]
@@ -85,7 +95,6 @@ def build_summary(results: Json) -> str:
     }
     ip_bytes = {member["title"]: member["idle_ip_bytes_per_second"] for member in members}
     idle_cpu = {member["title"]: member["idle_cpu_percent"] for member in members}
-    detection = {member["title"]: statistics.median(member["kill_seconds"]) for member in members}
     # With fewer differences, chance can decide whether gossiper or riblt needs fewer bytes.
     differences = {
         case["peer"]: case["bytes"] for case in results["peers"]["differences"] if case["differences"] == 1000
@@ -99,21 +108,19 @@ def build_summary(results: Json) -> str:
     swim = ("memberlist", "kinship")
     rows = [
         _format_digest_row(
-            "Gossip per member and second if 1,000 members each change a value every 60 s ¹",
+            "Gossip per member and second if 1,000 members each change a value every 10 s ¹",
             digests,
-            "A change every 60 s",
+            "A change every 10 s",
         ),
-        _format_digest_row("The same if each changes a value every 10 s ¹", digests, "A change every 10 s"),
-        _format_digest_row("The same if all are idle ¹", digests, "Idle"),
-        _format_digest_row("A node learns all 1,000 members when it joins", digests, "A join"),
-        _format_digest_row("Two nodes that differ in one restarted member of 1,000", digests, "One member restarted"),
-        _format_digest_row("Two nodes that differ in all 1,000 members", digests, "All members differ"),
-        _format_row("CPU time of that exchange", exchange_ms, ("Cassandra",), "{:.1f} ms".format, min),
+        _format_row(
+            "CPU time of an exchange in which all of them differ", exchange_ms, ("Cassandra",), "{:.1f} ms".format, min
+        ),
         _format_row("IP traffic per second of an idle process, one of 100 ²", ip_bytes, swim, format_bytes, min),
         _format_row("CPU use of that process ²", idle_cpu, swim, "{:.2f} %".format, min),
-        _format_row("All 100 processes detect a `kill -9`", detection, swim, "{:.1f} s".format, min),
-        _format_repair_row("`nodetool repair` of 200 missed rows in 200,000 ³", repairs, 200, "bytes", format_bytes),
-        _format_repair_row("CPU time if 20,000 were missed ³", repairs, 20_000, "cpu_seconds", "{:.1f} s".format),
+        _format_stall_row(results["detector_quality"]["traces"]),
+        f"| A pushed write is readable on both other replicas | {results['pushes']['delay_ms']:.1f} ms | |",
+        _format_repair_row("`nodetool repair` of 200 missed rows in 200,000 ⁴", repairs, 200, "bytes", format_bytes),
+        _format_repair_row("CPU time if 20,000 were missed ⁴", repairs, 20_000, "cpu_seconds", "{:.1f} s".format),
         _format_row("Finding 1,000 changed rows in a million ²", differences, ("riblt",), format_bytes, min),
         _format_row("Writes per second in `kvstore`, 32 clients ²", puts, ("etcd",), "{:,.0f}".format, max),
     ]
