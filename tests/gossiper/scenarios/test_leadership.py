@@ -581,7 +581,7 @@ async def test_job_keeps_running_in_a_minority_that_has_all_candidates(cluster: 
         periods.append(run.period.timestamp())
 
     leader.run_periodically("report", job, interval_seconds=2)
-    await cluster.wait_until(lambda: periods)
+    await cluster.wait_until(lambda: bool(periods))
     cluster.partition(others, [leader, worker])
     await asyncio.sleep(40)
     assert len(periods) >= 20
@@ -612,7 +612,7 @@ async def test_minority_that_has_all_candidates_fills_no_vacancy_at_first(cluste
     await cluster.stop(leader)
     await asyncio.sleep(20)
     assert list_claims(cluster) == []
-    await cluster.wait_until(lambda: list_claims(cluster), timeout_seconds=90)
+    await cluster.wait_until(lambda: bool(list_claims(cluster)), timeout_seconds=90)
 
 
 @cluster_of(0)

@@ -104,3 +104,24 @@ def test_requests_are_limited_and_reach_every_voter_before_any_is_repeated() -> 
     assert len(node.list_sends(ViewRequest)) == 16
     node.run(4)
     assert {peer for _, peer, _ in node.list_sends(ViewRequest)[:40]} == set(node.peers)
+
+
+def test_leader_in_a_minority_does_not_wait_for_the_conviction_of_a_silent_candidate() -> None:
+    node = Pollster(6)
+    node.wait_for_claim()
+    *others, candidate = node.peers[1:]
+    node.learn(candidate, role=ROLE)
+    node.replies[candidate] = Receipt()  # It still answers probes, so it stays alive.
+    node.lose(*others)
+    node.run(5)
+    assert (node.get_member(candidate).is_alive, node.token) == (True, 0)
+
+
+def test_leader_in_a_minority_asks_the_candidates_first() -> None:
+    node = Pollster(40)
+    node.wait_for_claim()
+    node.learn(node.peers[-1], role=ROLE)
+    node.run(2)
+    since = node.seconds
+    node.lose(*node.peers)
+    assert node.peers[-1] in [peer for _, peer, _ in node.list_sends(ViewRequest, since)][:16]
