@@ -124,8 +124,8 @@ def build(
 
 
 def is_in_isolated_test() -> bool:
-    """Return True in a process that an isolated test has started, which must not reach the developer's cluster."""
-    return os.environ.get(ISOLATED_VARIABLE, "0") not in {"", "0"}
+    """Return True in an isolated test and in its subprocesses, which must not reach the developer's cluster."""
+    return os.environ.get(ISOLATED_VARIABLE) == "1"
 
 
 def build_from_environment(

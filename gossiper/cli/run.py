@@ -18,6 +18,7 @@ from gossiper.member.reports import event_to_dict
 from peerkit.cli import format_json_line
 from peerkit.logs import escape_unprintable, format_rfc3339, get_logger
 from peerkit.rpc.channels import ListenError
+from peerkit.settings import ISOLATED_VARIABLE
 
 #: How long to wait after shutdown for the remaining events to be written to standard output.
 OUTPUT_GRACE_SECONDS: Final = 3.0
@@ -37,6 +38,7 @@ def run_member(config: GossipConfig, *, web: str | None, as_json: bool) -> None:
         GossipError: The member failed to start or was removed from the cluster.
         BrokenPipeError: The reader of standard output closed the pipe.
     """
+    os.environ.pop(ISOLATED_VARIABLE, None)  # A test that starts a server has chosen its addresses.
     asyncio.run(_run(AsyncGossiper(config), web, EventWriter(as_json=as_json)))
 
 

@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from shutil import rmtree
+from tempfile import mkdtemp
 from typing import ClassVar, Final
 from weakref import WeakSet
 
@@ -86,7 +87,7 @@ class Sandbox:
         self._open.append(self)
 
     @classmethod
-    def find_active(cls) -> Sandbox | None:
+    def ensure_active(cls) -> Sandbox | None:
         """Return the sandbox in which a member starts now. A subprocess of a test gets its own, until it exits."""
         if cls.active is None and is_in_isolated_test():
             with cls._creation_lock:
@@ -117,7 +118,8 @@ class Sandbox:
             cluster = sandbox._clusters.get(name)  # noqa: SLF001 - the same class
             if cluster is not None and (sandbox is self or cluster.list_endpoints()):
                 return cluster
-        directory = self._exit_stack.enter_context(TemporaryDirectory(prefix="gossiper-", ignore_cleanup_errors=True))
+        directory = mkdtemp(prefix="gossiper-")  # The exit of a forked child would delete a TemporaryDirectory.
+        self._exit_stack.callback(rmtree, directory, ignore_errors=True)
         return self._clusters.setdefault(name, IsolatedCluster(Path(directory)))
 
     def call_at_close(self, stop: Callable[[], None]) -> None:

@@ -155,7 +155,7 @@ class Supervisor:
 
     async def start(self, *, standby: bool) -> None:
         """Start the member, except for the threads of its jobs."""
-        sandbox, stop_count = Sandbox.find_active(), self.stop_count
+        sandbox, stop_count = Sandbox.ensure_active(), self.stop_count
         lock = self._start_lock
         if sandbox is not None and self._transport is None:
             lock = sandbox.find_cluster(self.config.cluster_name).start_lock

@@ -21,6 +21,7 @@ from gossiper_tools.kvstore.errors import KvStoreError, NotMemberError, StartErr
 from gossiper_tools.kvstore.node import KvStoreNode
 from peerkit.files import replace_file
 from peerkit.logs import get_logger
+from peerkit.settings import ISOLATED_VARIABLE
 
 _log = get_logger(__name__)
 
@@ -45,6 +46,7 @@ def run_node(config: KvStoreConfig, *, ready_file: Path | None, stop_on_stdin_eo
             resource.RLIMIT_NOFILE,
             (_MACOS_OPEN_FILES_MAX if hard_limit == resource.RLIM_INFINITY else hard_limit, hard_limit),
         )
+    os.environ.pop(ISOLATED_VARIABLE, None)  # A test that starts a server has chosen its addresses.
     asyncio.run(_serve(config, ready_file, stop_on_stdin_eof))
 
 

@@ -29,7 +29,7 @@ def find_member_port(
         NodetoolError: ``must_be_unique`` is set, and the command could refer to several members. Also in a test.
     """
     if is_in_isolated_test():  # The ports of the name belong to the development server.
-        message = f"cannot search for {cluster!r} in an isolated test ({ISOLATED_VARIABLE} is set); use -p instead"
+        message = f"cannot search for {cluster!r} in an isolated test; use -p, or set {ISOLATED_VARIABLE}=0"
         raise NodetoolError(message, ExitStatus.USAGE)
     ports = choose_ports(cluster, 0 if list_choices(security) or list_choices(read_environment()) else os.geteuid())
     open_ports = list(filter(_is_open, ports))

@@ -139,12 +139,18 @@ def test_job_runs_without_the_members_that_production_requires(eventually: Calla
 
 
 COMMAND = """
+import os, sys, warnings
+warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns about a fork beside threads.
 from antientropy import SharedMap
 from gossiper import Gossiper
 
 g = Gossiper("shop")
 flags = SharedMap(g, "flags", path="data")
 g.start()
+if os.fork() == 0:
+    sys.exit()  # The child must neither stop the member nor delete its files.
+os.wait()
+assert os.listdir(os.environ["TMPDIR"])
 print(flags.copy())
 flags.clear()
 flags["from the test"] = True
@@ -189,3 +195,27 @@ def test_variable_is_set_only_during_the_context_and_is_no_setting() -> None:
             Gossiper("shop")
         assert os.environ["GOSSIPER_ISOLATED"] == "1"
     assert "GOSSIPER_ISOLATED" not in os.environ
+
+
+@pytest.mark.parametrize("value", ["0", "false", ""])
+def test_other_values_of_the_variable_isolate_nothing(value: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPER_ISOLATED", value)
+    with Gossiper("shop", listen="127.0.0.1:0") as g:
+        assert g.info().interval_seconds == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "command",
+    ["gossiper run --cluster-name shop", "gossiper_tools.kvstore serve --data-dir data --listen-clients 127.0.0.1:0"],
+)
+def test_server_that_a_test_starts_keeps_its_options(
+    command: str, tmp_path: Path, eventually: Callable[..., None]
+) -> None:
+    with ExitStack() as exit_stack, isolated():
+        programs = Programs(tmp_path, exit_stack)
+        programs.working_directory, programs.environment = tmp_path, {}
+        address = f"127.0.0.1:{programs.port()}"
+        server = programs.start("log", "-m", *command.split(), "--listen", address)
+        eventually(lambda: "started" in server.log)
+        assert address in server.log
