@@ -34,6 +34,7 @@ failure_detection, "monitors". Times are for the default settings, in which an i
 
 A few members may skip 7 and 8, if at least two others do not. Such a member computes no checksums and starts no
 exchange. It replies to Exchange with only `sender` and `as_of_ms`, and to the remaining calls with an empty Receipt.
+The repository has a complete example in tests/support/foreign_member.py.
 
 These rules apply to every message:
  * No message uses map<>, because its encoding is not deterministic.
