@@ -36,14 +36,17 @@ from gossiper.testing.virtual_loop import VirtualRunner
 _SANDBOX_KEY: Final = pytest.StashKey[Sandbox]()
 
 
-def pytest_configure(config: pytest.Config) -> None:
+def pytest_plugin_registered(plugin: object) -> None:
     """Isolate the members that start outside of tests and fixtures, for example during an import."""
+    # pytest passes its Config to this hook at once, while pytest_configure would follow the import of other conftests.
+    if not isinstance(plugin, pytest.Config):
+        return
     exit_stack = ExitStack()
     try:
         exit_stack.enter_context(isolated())
     except LifecycleError as error:
         raise pytest.UsageError(str(error)) from None
-    config.add_cleanup(exit_stack.close)
+    plugin.add_cleanup(exit_stack.close)
 
 
 @pytest.hookimpl(wrapper=True)

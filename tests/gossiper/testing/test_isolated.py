@@ -131,6 +131,18 @@ def test_plugin_isolates_imports_and_fixtures_of_a_wider_scope(tmp_path: Path) -
         assert "real cluster" in program.log
 
 
+@pytest.mark.slow
+def test_plugin_isolates_the_import_of_a_conftest_below_the_root(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["gossiper.testing.plugin"]')
+    (tmp_path / "early").mkdir()
+    (tmp_path / "early/conftest.py").write_text("import os\nassert os.environ['GOSSIPER_ISOLATED'] == '1'")
+    with ExitStack() as exit_stack:
+        programs = Programs(tmp_path, exit_stack)
+        programs.working_directory = tmp_path
+        program = programs.start("log", "-m", "pytest", "early")
+        assert program.process.wait(100) == pytest.ExitCode.NO_TESTS_COLLECTED, program.log
+
+
 def test_job_runs_without_the_members_that_production_requires(eventually: Callable[..., None]) -> None:
     tenures: list[object] = []
     with isolated(), Gossiper("shop", min_members=3) as g:
