@@ -201,6 +201,31 @@ def test_subprocess_of_a_test_touches_neither_the_development_server_nor_its_fil
             assert (flags.copy(), len(server.members())) == ({"real": True}, 1)
 
 
+OUTSIDE_THE_PLUGIN = """
+import atexit, subprocess, sys
+pytest_plugins = ["gossiper.testing.plugin"]
+SOURCE = "import antientropy, gossiper; g = gossiper.Gossiper('shop'); m = antientropy.SharedMap(g, 'm', path='data')"
+
+def write():
+    subprocess.run([sys.executable, "-c", SOURCE + "; g.start(); m['a'] = 1; g.stop(); print('has written')"])
+
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ["write()", "atexit.register(write)"])
+def test_variable_isolates_what_runs_before_and_after_the_plugin(call: str, tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text(OUTSIDE_THE_PLUGIN + call)
+    with ExitStack() as exit_stack:
+        programs = Programs(tmp_path, exit_stack)
+        programs.working_directory = tmp_path
+        programs.environment["GOSSIPER_ISOLATED"] = "1"
+        program = programs.start("log", "-m", "pytest", "-s")
+        assert program.process.wait(100) == pytest.ExitCode.NO_TESTS_COLLECTED, program.log
+        assert "has written" in program.log
+        assert not (tmp_path / "data").exists()
+
+
 def test_variable_is_set_only_during_the_context_and_is_no_setting() -> None:
     with isolated():
         with isolated():
