@@ -18,7 +18,8 @@ def isolated() -> Iterator[None]:
     ``min_members`` and a gossip interval of 0.1 seconds. Their ``data_dir`` and the ``path`` of their maps are
     temporary. It does not matter when they were created. The end of the context stops them and deletes their files.
 
-    The context sets ``GOSSIPER_ISOLATED=1``. Each program that inherits it is isolated too, in a cluster of its own.
+    The context sets ``GOSSIPER_ISOLATED=1``. Each program that inherits it is isolated too, in a cluster of its own,
+    except for ``gossiper run`` and ``kvstore serve``.
 
     Raises:
         LifecycleError: A member that is not isolated is running in this process.
