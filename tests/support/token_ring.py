@@ -212,7 +212,9 @@ class TokenRing:
         """Let two hours pass, repair all primary ranges, purge, and return the outcomes that are not complete."""
 
         async def release(ranges: Sequence[SelectedRange]) -> None:
-            for part in ranges if hands_off else ():
+            if not hands_off:
+                return
+            for part in ranges:
                 await self.release(part.token_range, part.replicas)
 
         self.clock.offset_seconds += 7_200

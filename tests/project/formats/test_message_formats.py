@@ -40,7 +40,8 @@ def describe_types(prefix: str, scope: FileDescriptorProto | DescriptorProto) ->
     for enum in scope.enum_type:
         yield f"enum {prefix}.{enum.name}"
         yield from (f"  {value.number} {value.name}" for value in sorted(enum.value, key=lambda value: value.number))
-    for message in scope.message_type if isinstance(scope, FileDescriptorProto) else scope.nested_type:
+    messages = scope.message_type if isinstance(scope, FileDescriptorProto) else scope.nested_type
+    for message in messages:
         yield f"message {prefix}.{message.name}"
         for field in sorted(message.field, key=lambda field: field.number):
             label = FieldDescriptorProto.Label.Name(field.label).removeprefix("LABEL_").lower()
