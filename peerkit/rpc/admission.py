@@ -219,7 +219,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
     """A server interceptor that authorizes callers, limits concurrent calls, and rejects malformed requests.
 
     Args:
-        calls_max: The maximum number of concurrent calls per service, so that one service cannot starve the others.
+        calls_max: The maximum number of concurrent calls. Each service may use three quarters of what the others leave.
         tls: The credentials, or None for a plaintext server, which rejects all calls over TLS.
         roles: The roles that may call the services other than those for ``nodetool``.
         on_malformed: A callback for counting requests that are rejected because they cannot be read or parsed.
@@ -306,8 +306,11 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         if self._authorizer is None and context.peer_identities():
             reason = "the server cannot check certificates; pass tls to new_server"
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"access denied: {reason}")
-        if self._active_call_counts[service] >= self._calls_max:
-            reason = f"{TOO_MANY_CALLS} (limit: {self._calls_max}); try again"
+        # With a fixed share for each service, two busy services would take every call and starve gossip.
+        calls_of_others = self._active_call_counts.total() - self._active_call_counts[service]
+        limit = max(1, (self._calls_max - calls_of_others) * 3 // 4)
+        if self._active_call_counts[service] >= limit:
+            reason = f"{TOO_MANY_CALLS} (limit: {limit}); try again"
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, reason)
         self._active_call_counts[service] += 1
 

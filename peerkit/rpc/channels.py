@@ -522,8 +522,8 @@ def new_server(
     The server is neither bound to a port nor started. Call this function inside a running event loop.
 
     Args:
-        calls_max: The maximum number of concurrent calls. A single service may use three quarters of them. Further
-            calls are rejected with ``RESOURCE_EXHAUSTED``.
+        calls_max: The maximum number of concurrent calls. Each service may use three quarters of what the others leave.
+            Further calls are rejected with ``RESOURCE_EXHAUSTED``.
         tls: The credentials that the server will listen with, or None for plaintext. Callers need the secret or a
             certificate of the same cluster.
         roles: The roles (``node``, ``client``, ``operator``) that may call. The holder of a secret has all of them.
@@ -540,7 +540,7 @@ def new_server(
     connections_max = min(files_max // _FILE_LIMIT_DIVISOR, _CONNECTIONS_MAX) if files_max > 0 else _CONNECTIONS_MAX
     options = {"max_allowed_incoming_connections": connections_max, **options}
     server = grpc.aio.server(
-        interceptors=[AdmissionInterceptor(calls_max * 3 // 4 or 1, tls, roles, on_malformed)],
+        interceptors=[AdmissionInterceptor(calls_max, tls, roles, on_malformed)],
         options=merge_options(SERVER_OPTIONS, **options),
         maximum_concurrent_rpcs=calls_max,
     )

@@ -158,6 +158,28 @@ async def test_idle_calls_of_one_service_do_not_starve_other_services(harness: H
         call.cancel()
 
 
+async def test_idle_calls_of_two_services_do_not_starve_a_third(harness: Harness) -> None:
+    """A sharded store has a service for its requests and one for repair, and both share a port with gossip."""
+
+    async def never_send() -> AsyncIterator[bytes]:
+        await asyncio.Event().wait()
+        yield b""
+
+    push: Any = harness.channel.stream_unary(PUSH)
+    reflect: Any = harness.channel.stream_stream(REFLECT)
+    idle_calls: list[Any] = []
+    for method, admitted_max in (push, 75), (reflect, 75 + 18):  # Three quarters of 100, and then of the other 25.
+        idle_calls += [method(never_send(), timeout=60) for _ in range(100)]
+        async with asyncio.timeout(20):
+            while sum(not call.done() for call in idle_calls) > admitted_max:
+                await asyncio.sleep(0.01)
+    check: Any = harness.channel.unary_unary("/grpc.health.v1.Health/Check")
+    for _ in range(20):
+        assert await check(b"", timeout=20)
+    for call in idle_calls:
+        call.cancel()
+
+
 async def test_first_burst_of_large_calls_is_accepted(harness: Harness) -> None:
     harness.peer.can_respond.clear()
     compare: Any = harness.channel.unary_unary(COMPARE)

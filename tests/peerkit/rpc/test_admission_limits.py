@@ -96,7 +96,7 @@ class Server:
     def __init__(self) -> None:
         self.malformed: list[str] = []
         self.calls: list[Call] = []
-        self.interceptor = AdmissionInterceptor(20, None, (), self.malformed.append)
+        self.interceptor = AdmissionInterceptor(27, None, (), self.malformed.append)  # 20 for one service
 
     async def find(self, method: str) -> Any:
         async def continuation(details: Any) -> Any:
