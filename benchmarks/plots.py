@@ -40,7 +40,8 @@ def _open_figure(path: Path, width_inches: float, height_inches: float) -> Itera
 def _draw_lines(axes: Axes, series: Series, *, suffix: str = "", linestyle: str = "-") -> None:
     for number, (name, values) in enumerate(series.items()):
         points = sorted((size, value) for size, value in values.items() if size)
-        style = {"color": f"C{number}", "marker": "os^vDx"[number], "linestyle": linestyle}
+        # The markers are hollow, so that a line does not hide another with the same figures.
+        style = {"color": f"C{number}", "marker": "os^vDx"[number], "fillstyle": "none", "linestyle": linestyle}
         axes.plot(*zip(*points, strict=True), label=name + suffix, **style)  # type: ignore[arg-type]  # all are strings
 
 
@@ -78,7 +79,10 @@ def draw_digests(path: Path, cases: list[Json]) -> None:
             _draw_lines(axes, series, suffix=", after gzip")
             _draw_lines(axes, group_by_peer(selected, "members", "bytes"), suffix=", before gzip", linestyle=":")
             _format_axes(axes, series, f"{scenario}\n({unit})", "Members", is_bytes=True)
-        title = "gossiper sends the size after gzip, and Cassandra the size before"
+        title = (
+            "gossiper sends the size after gzip, and Cassandra the size before.\n"
+            "With monitors, the default, heartbeats are streamed to one peer instead of gossiped."
+        )
         figure.legend(
             *figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=2, title=title, frameon=False
         )
