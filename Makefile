@@ -41,7 +41,7 @@ soak: setup-dev  ## Search for rare bugs in SEEDS=20000 simulated clusters (hour
 mutate: setup-dev  ## Run mutation tests on the safety rules: ARGS="state monitors" for some, ARGS=--help (10 min)
 	@$(PYTHON_IN_VENV) -m scripts.mutate $(ARGS)
 
-bench: setup-dev  ## Run the benchmarks (1-2 hours): ARGS="exchange repair" selects some, ARGS=--write updates the docs
+bench: setup-dev  ## Run the benchmarks (2 hours): ARGS="exchange repair" selects some, ARGS=--write updates the docs
 	@$(PYTHON_IN_VENV) -m benchmarks $(ARGS)
 
 check: setup-dev  ## Run all static checks: lint, types, import contracts, generated code

@@ -1,6 +1,6 @@
 """Run the benchmarks: ``python -m benchmarks [--write] [NAME ...]``.
 
-Each benchmark is also a standalone script with ``--help`` and ``--json``. A full run takes one to two hours.
+Each benchmark is also a standalone script with ``--help`` and ``--json``. A full run takes about two hours.
 
 ``--write`` stores the results, keeps those of the benchmarks that were not named, and regenerates ``docs/measured.md``,
 its plots and the table in the README. It requires a clean checkout and all peers, and waits for an idle machine before
