@@ -32,7 +32,8 @@ from tests.simulation.store.faults import STORE_FAULTS
 #: A small sample of seeds. ``make soak`` runs many more. Seed 14 has ten nodes, and seed 104 mixes the modes.
 #: In 8901203, a member learns that a node has moved and left before it notices the crash at the old address.
 #: In 871036, a node joins through a member that has convicted all others, and that then falls silent.
-GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203, 871036)
+#: In 910143, the first poll of a newcomer is lost, and its clock steps back to before the start of all others.
+GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203, 871036, 910143)
 #: Seed 28 has the real placement, several data centers and shared sessions.
 #: The last seed once made a coordinator finish its decommission during a request.
 STORE_SEEDS = (*range(8), 28, 8910036)

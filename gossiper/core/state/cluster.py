@@ -443,7 +443,8 @@ class ClusterState:
 
     def is_young(self, member: Member) -> bool:
         """Return True if a member has started recently."""
-        return member.generation > self.now.wall - YOUNG_INTERVALS * self.table.local.interval_seconds
+        # A start far in the future does not count, or a node whose clock is behind would take everyone for a newcomer.
+        return abs(self.now.wall - member.generation) < YOUNG_INTERVALS * self.table.local.interval_seconds
 
     def _add(self, member: Member) -> None:
         self.table.add(member)
