@@ -11,7 +11,7 @@ from members import Members, cluster_of, delay_by
 
 from gossiper import AsyncGossiper, LifecycleError, UserEvent
 from gossiper.core.detection.monitors import Monitors
-from gossiper.testing import Crossing, Fault, FaultKind
+from gossiper.testing import Crossing, Fault, FaultKind, VirtualClock
 
 pytestmark = pytest.mark.slow
 
@@ -113,10 +113,13 @@ async def test_single_newcomer_watches_its_successor_without_waiting_for_its_pol
     await kill_all(cluster)
 
 
-@pytest.mark.parametrize(("uptime_seconds", "turns_to_others"), [(5, False), (70, True)])
+@pytest.mark.parametrize(
+    ("uptime_seconds", "clock_offset_seconds", "turns_to_others"),
+    [(5, 0, False), (5, -30, False), (70, 0, True), (70, -600, True)],
+)
 @cluster_of(3)
 async def test_newcomer_whose_seed_falls_silent_turns_only_to_established_members_early(
-    cluster: Members, uptime_seconds: float, turns_to_others: bool
+    cluster: Members, uptime_seconds: float, clock_offset_seconds: float, turns_to_others: bool
 ) -> None:
     seed, other, _ = cluster.nodes
     endpoint, replies = "10.0.0.9:7000", iter([delay_by(0.002)])
@@ -124,7 +127,8 @@ async def test_newcomer_whose_seed_falls_silent_turns_only_to_established_member
     cluster.network.faults = lambda message: (
         next(replies, DROP) if (message.origin, message.destination) == (endpoint, seed.endpoint) else delay_by(0.002)
     )
-    await cluster.start_node(endpoint, seeds=(seed.endpoint,))
+    clock = VirtualClock(offset_seconds=clock_offset_seconds)
+    await cluster.start_node(endpoint, seeds=(seed.endpoint,), clock=clock.now)
     await asyncio.sleep(13)
     assert other.is_alive(endpoint) == turns_to_others
     await cluster.wait_until(lambda: other.is_alive(endpoint), 22)
