@@ -139,26 +139,7 @@ async def test_client_disconnect_is_not_logged(harness: Harness, caplog: pytest.
     assert not caplog.messages
 
 
-async def test_idle_calls_of_one_service_do_not_starve_other_services(harness: Harness) -> None:
-    """A service still responds while another service has more idle calls than the server's limit."""
-
-    async def never_send() -> AsyncIterator[bytes]:
-        await asyncio.Event().wait()
-        yield b""
-
-    push: Any = harness.channel.stream_unary(PUSH)
-    idle_calls = [push(never_send(), timeout=60) for _ in range(200)]
-    async with asyncio.timeout(20):
-        while sum(not call.done() for call in idle_calls) > 75:  # Three quarters of the server's limit.
-            await asyncio.sleep(0.01)
-    reflect: Any = harness.channel.stream_stream(REFLECT)
-    for _ in range(20):
-        assert [response async for response in reflect(iter([b""]), timeout=20)]
-    for call in idle_calls:
-        call.cancel()
-
-
-async def test_idle_calls_of_two_services_do_not_starve_a_third(harness: Harness) -> None:
+async def test_idle_calls_of_some_services_do_not_starve_another(harness: Harness) -> None:
     """A sharded store has a service for its requests and one for repair, and both share a port with gossip."""
 
     async def never_send() -> AsyncIterator[bytes]:
@@ -167,15 +148,15 @@ async def test_idle_calls_of_two_services_do_not_starve_a_third(harness: Harness
 
     push: Any = harness.channel.stream_unary(PUSH)
     reflect: Any = harness.channel.stream_stream(REFLECT)
+    check: Any = harness.channel.unary_unary("/grpc.health.v1.Health/Check")
     idle_calls: list[Any] = []
     for method, admitted_max in (push, 75), (reflect, 75 + 18):  # Three quarters of 100, and then of the other 25.
-        idle_calls += [method(never_send(), timeout=60) for _ in range(100)]
+        idle_calls += [method(never_send(), timeout=60) for _ in range(200)]
         async with asyncio.timeout(20):
             while sum(not call.done() for call in idle_calls) > admitted_max:
                 await asyncio.sleep(0.01)
-    check: Any = harness.channel.unary_unary("/grpc.health.v1.Health/Check")
-    for _ in range(20):
-        assert await check(b"", timeout=20)
+        for _ in range(20):
+            assert await check(b"", timeout=20)
     for call in idle_calls:
         call.cancel()
 
