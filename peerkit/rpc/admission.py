@@ -307,10 +307,11 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
             reason = "the server cannot check certificates; pass tls to new_server"
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"access denied: {reason}")
         # With a fixed share for each service, two busy services would take every call and starve gossip.
+        # The limit is at least 1, so that the last free slot can be used.
         calls_of_others = self._active_call_counts.total() - self._active_call_counts[service]
         limit = max(1, (self._calls_max - calls_of_others) * 3 // 4)
         if self._active_call_counts[service] >= limit:
-            reason = f"{TOO_MANY_CALLS} (limit: {limit}); try again"
+            reason = f"{TOO_MANY_CALLS} (current limit of this service: {limit}); try again"
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, reason)
         self._active_call_counts[service] += 1
 

@@ -442,7 +442,7 @@ class ClusterState:
         return self._retention.should_forget(member, interval_seconds, self.now)
 
     def is_young(self, member: Member) -> bool:
-        """Return True if a member has started recently."""
+        """Return True if a member has started recently. A wrong clock can make this wrong, which affects only waits."""
         # A start far in the future does not count, or a node whose clock is behind would take everyone for a newcomer.
         return abs(self.now.wall - member.generation) < YOUNG_INTERVALS * self.table.local.interval_seconds
 
