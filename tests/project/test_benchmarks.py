@@ -34,13 +34,16 @@ from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST
 from benchmarks.states import Difference, build_snapshot
 from gossiper.testing import run as run_virtual
 
-pytestmark = pytest.mark.slow
+#: The deadline of a benchmark. One that takes 20 s alone has taken 100 s beside tests that run many processes.
+RUN_SECONDS_MAX = 400
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(RUN_SECONDS_MAX + 20)]
 
 
 def run_benchmark(name: str, *arguments: str) -> dict[str, Any]:
     """Run one benchmark and return its JSON output."""
     command = [sys.executable, "-m", f"benchmarks.{name}", *arguments, "--json"]
-    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=100)
+    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=RUN_SECONDS_MAX)
     assert process.returncode == 0, process.stderr
     result: dict[str, Any] = json.loads(process.stdout)
     assert result["environment"]["cpu"]
