@@ -107,7 +107,8 @@ async def send_malformed(channel: Any, method: str) -> None:
     elif method == REFLECT:
         _ = [response async for response in channel.stream_stream(method)(iter([b"", MALFORMED_MESSAGE]), timeout=10)]
     else:
-        await channel.stream_unary(method)(iter([b"", MALFORMED_MESSAGE, b""]), timeout=10)
+        # Nothing follows the malformed message, because gRPC can lose the status if a write meets the end of the call.
+        await channel.stream_unary(method)(iter([b"", MALFORMED_MESSAGE]), timeout=10)
 
 
 @pytest.mark.parametrize("method", [COMPARE, FETCH, PUSH, REFLECT])
@@ -126,6 +127,14 @@ async def test_malformed_message_is_rejected_counted_and_logged_once(
     (line,) = caplog.messages
     assert method in line
     assert "ipv4:127.0.0.1:" in line
+
+
+async def test_messages_after_a_malformed_one_are_not_handled(harness: Harness) -> None:
+    push: Any = harness.channel.stream_unary(PUSH)
+    with pytest.raises(grpc.aio.AioRpcError):
+        await push(iter([b"", MALFORMED_MESSAGE, b""]), timeout=10)
+    assert harness.malformed_counts == {PUSH: 1}
+    assert len(harness.peer.requests) == 1
 
 
 async def test_client_disconnect_is_not_logged(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
