@@ -2,7 +2,13 @@
 
 Log handlers, filters and the record factory are the application's code, and may block for any length of time. Threads
 that have called :func:`defer_logging` only add to a bounded queue, which a dedicated thread drains. All other threads
-log directly, so simulations stay deterministic.
+log directly, except within :func:`deferred_logging`.
+
+A record that is emitted late can miss its handler: pytest, for example, removes its own at the end of each test, and
+the record then goes to the terminal. These rules prevent that:
+
+1. The last step of a member's stop is :func:`flush_logs`.
+2. Virtual time, which cannot wait for another thread, never uses the queue. See :func:`direct_logging`.
 """
 
 from __future__ import annotations
@@ -20,7 +26,7 @@ from typing import Final
 
 #: The maximum number of queued records. A join of 1,000 members logs about 2,000, of about 1 kB each.
 LOG_QUEUE_MAX: Final = 10_000
-#: The maximum time for which a stop, an exit or a fork waits for a blocked handler.
+#: The maximum time for which a flush, an exit or a fork waits for a blocked handler.
 LOG_WAIT_SECONDS_MAX: Final = 1.0
 _POLL_SECONDS: Final = 0.002
 #: The loggers of the libraries that run in the same threads.
@@ -29,6 +35,7 @@ _LIBRARY_LOGGERS: Final = ("asyncio", "grpc._cython.cygrpc", "grpc.aio._call", "
 
 class _ThreadState(threading.local):
     is_deferring = False
+    may_use_queue = True
 
 
 class _LogQueue:
@@ -89,9 +96,23 @@ def deferred_logging() -> Iterator[None]:
         _thread_state.is_deferring = was_deferring
 
 
+@contextmanager
+def direct_logging() -> Iterator[None]:
+    """Keep the current thread from using the queue for the duration of a block, even in :func:`deferred_logging`."""
+    previous, _thread_state.may_use_queue = _thread_state.may_use_queue, False
+    try:
+        yield
+    finally:
+        _thread_state.may_use_queue = previous
+
+
+def _can_use_queue() -> bool:
+    return _thread_state.may_use_queue and _queue.thread is not None
+
+
 def is_deferring() -> bool:
     """Return True if the current thread must log through :func:`enqueue`."""
-    return _thread_state.is_deferring and _queue.thread is not None
+    return _thread_state.is_deferring and _can_use_queue()
 
 
 def enqueue(emit: Callable[[], object]) -> None:
@@ -108,10 +129,10 @@ def get_dropped_count() -> int:
 
 
 async def flush_logs() -> None:
-    """Wait up to ``LOG_WAIT_SECONDS_MAX`` until the records of the current thread have been emitted."""
+    """Wait up to ``LOG_WAIT_SECONDS_MAX`` until the queued records have been emitted."""
     import asyncio  # noqa: PLC0415 - Commands import this module, and --help must not pay for asyncio.
 
-    if is_deferring():
+    if _can_use_queue():
         done, deadline = _queue.mark(), time.monotonic() + LOG_WAIT_SECONDS_MAX
         while not done.is_set() and time.monotonic() < deadline:  # noqa: ASYNC110 - the log thread may outlive this loop
             await asyncio.sleep(_POLL_SECONDS)

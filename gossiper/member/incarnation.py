@@ -20,6 +20,7 @@ from gossiper.member.protocol_loop import ProtocolLoop, get_handler_loop, get_ru
 from gossiper.member.registrations import Registrations
 from gossiper.member.runner import ProtocolRunner
 from gossiper.member.subscriptions import Subscription
+from peerkit.log_queue import flush_logs
 
 
 class Stage(Enum):
@@ -132,12 +133,14 @@ class Incarnation:
         finally:
             self._finish_stop()
             await self.task_jobs.finish_callbacks()
+            await flush_logs()
 
     async def abort(self) -> None:
         """Stop the protocol as a crash would, and then exit the attachments."""
         await self._loop.run(self.runner.abort)
         await self.attachments.stop()
         self._finish_stop()
+        await flush_logs()
 
     def stop_blocking(self) -> None:
         """Stop everything from synchronous code. The protocol must have its own thread."""
@@ -154,3 +157,4 @@ class Incarnation:
             finally:
                 self._finish_stop()
                 self.thread_jobs.finish_callbacks()
+        self._loop.wait(flush_logs)

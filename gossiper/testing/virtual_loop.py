@@ -31,6 +31,7 @@ from typing import Any, Final, NoReturn, Self, TypeVar, TypeVarTuple
 
 from gossiper.core.model.versions import Now
 from gossiper.errors import GossipError
+from peerkit.log_queue import direct_logging
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -135,6 +136,11 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
         self._jobs: dict[asyncio.Future[Any], Callable[[], None]] = {}
         self._clock_resolution = _RESOLUTION_SECONDS
         self._selector = _Selector(self)
+
+    def run_forever(self) -> None:
+        """Run until ``stop`` is called. Each log record reaches its handlers immediately, so a test can capture it."""
+        with direct_logging():
+            super().run_forever()
 
     # -- time --------------------------------------------------------------------------------------------------------
 

@@ -20,7 +20,6 @@ from antientropy.map.replication import announce_map
 from antientropy.map.table import MapTable, encode_entries
 from gossiper import AsyncGossiper, NotRunningError
 from gossiper.testing import MemoryCluster, run
-from peerkit.log_queue import flush_logs
 
 KEY = build_gossip_key("OPEN_MAP_", "flags")
 
@@ -95,8 +94,7 @@ class World:
             file.open(may_create=False)
             return len(file.read_new_rows()) if file.is_open else 0
 
-    async def count_warnings(self, keyword: str = "") -> int:
-        await flush_logs()
+    def count_warnings(self, keyword: str = "") -> int:
         records = [record for record in self._caplog.records if record.name.startswith("antientropy")]
         return sum(record.levelno >= logging.WARNING and keyword in record.getMessage() for record in records)
 
@@ -107,7 +105,7 @@ def in_world(test: Callable[[World], Awaitable[None]]) -> Callable[..., None]:
             async with MemoryCluster() as cluster, asyncio.timeout(60):
                 world = World(cluster, tmp_path / "data", caplog)
                 await test(world)
-            assert await world.count_warnings("internal_error") == 0
+            assert world.count_warnings("internal_error") == 0
 
         run(scenario())
 
@@ -155,7 +153,7 @@ async def test_each_root_is_pulled_once_and_pushed_writes_need_no_pull(world: Wo
     await flags.set("missed", 1)
     await asyncio.sleep(3)
     assert peer.calls == ["describe", "push", "push"]
-    assert world.count("push_failures") == await world.count_warnings() == 1
+    assert world.count("push_failures") == world.count_warnings() == 1
     await peer.write(**{str(number): bytes(2**16) for number in range(9)})
     await world.cluster.wait_until(lambda: world.count("repairs", outcome="completed") > 0)
     assert (len(flags), world.count("repaired_rows"), world.count("writes")) == (11, 9, 2)
@@ -171,7 +169,7 @@ async def test_failed_repair_is_reported_and_repeated(world: World) -> None:
     peer.replies["locate"] = lambda _: None
     await peer.write(key=1)
     await world.cluster.wait_until(lambda: world.count("repairs", outcome="failed") > 0)
-    assert await world.count_warnings("cannot repair") == 1
+    assert world.count_warnings("cannot repair") == 1
     peer.replies["locate"] = peer.table.locate
     await world.cluster.wait_until(lambda: flags == {"key": 1})
 
@@ -206,7 +204,7 @@ async def test_copy_and_pushes_are_saved_immediately(world: World) -> None:
     assert world.count_saved_rows() == 4
     await source.delete("last")
     await world.cluster.stop(writer)
-    assert (world.count_saved_rows(), await world.count_warnings()) == (5, 0)
+    assert (world.count_saved_rows(), world.count_warnings()) == (5, 0)
     with pytest.raises(NotRunningError):
         len(source)
 
@@ -218,7 +216,7 @@ async def test_stopped_holder_causes_a_warning_only_if_its_writes_are_missing(wo
     for path, warnings in (world.path, 0), (None, 1):
         await world.cluster.stop(world.member)
         await world.start_map(path)
-        assert (world.is_ready(), await world.count_warnings("behind")) == (True, warnings)
+        assert (world.is_ready(), world.count_warnings("behind")) == (True, warnings)
 
 
 @in_world
@@ -230,7 +228,7 @@ async def test_deleted_directory_is_restored_without_a_write(world: World) -> No
     await world.cluster.wait_until(lambda: world.count("save_failures") > 0)
     world.path.unlink()
     await world.cluster.wait_until(lambda: world.count_saved_rows() == 1)
-    assert await world.count_warnings("was deleted") == await world.count_warnings("not being saved") == 1
+    assert world.count_warnings("was deleted") == world.count_warnings("not being saved") == 1
     await flags.set("other", 1)
     assert world.count_saved_rows() == 2
 
@@ -257,7 +255,7 @@ async def test_crashed_holder_causes_a_warning_because_it_may_have_unannounced_w
     await world.cluster.kill(peer.member)
     await world.start_map()
     await world.cluster.wait_until(world.is_ready)
-    assert await world.count_warnings("may have other writes") == 1
+    assert world.count_warnings("may have other writes") == 1
 
 
 @in_world

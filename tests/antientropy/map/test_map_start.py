@@ -14,7 +14,6 @@ import pytest
 from antientropy import AsyncSharedMap, MapError
 from gossiper import AsyncGossiper
 from gossiper.testing import MemoryCluster, run
-from peerkit.log_queue import flush_logs
 
 SEED, A, B, C = (f"127.0.0.{number}:7000" for number in range(1, 5))
 #: With ``slow_down``, a copy of these entries takes about a minute.
@@ -59,8 +58,7 @@ class World(NamedTuple):
         self.cluster.network.delay(source, target, 0.4)
         self.cluster.network.delay(target, source, 0.4)
 
-    async def count_warnings(self) -> int:
-        await flush_logs()
+    def count_warnings(self) -> int:
         warnings = [record for record in self.caplog.records if record.levelno >= logging.WARNING]
         return sum(record.name.startswith("antientropy") or "behind" in record.message for record in warnings)
 
@@ -77,6 +75,7 @@ def in_world(test: Callable[[World], Awaitable[None]]) -> Callable[..., None]:
     return run_test
 
 
+@pytest.mark.slow
 @in_world
 async def test_first_start_and_reloads_neither_wait_nor_warn(world: World) -> None:
     for number, endpoints in enumerate([(A, B, C), (A, B), (A,), (B, C)]):
@@ -86,7 +85,7 @@ async def test_first_start_and_reloads_neither_wait_nor_warn(world: World) -> No
         await workers[0].flags.set(str(number), 1)
         await asyncio.sleep(15)
         await asyncio.gather(*(world.cluster.stop(worker.member) for worker in workers))
-    assert await world.count_warnings() == 0
+    assert world.count_warnings() == 0
 
 
 @in_world
@@ -110,9 +109,10 @@ async def test_map_warns_of_a_stopped_member_with_more_writes_and_merges_later(w
     await worker.flags.set("new", 2)
     source = await world.start(A, "a")
     await world.cluster.wait_until(lambda: source.flags == worker.flags == {"old": 1, "new": 2})
-    assert await world.count_warnings() == 1
+    assert world.count_warnings() == 1
 
 
+@pytest.mark.slow
 @in_world
 async def test_only_a_map_with_a_file_accepts_writes_before_the_join(world: World) -> None:
     source = await world.start_source({"key": 1})
@@ -136,7 +136,7 @@ async def test_only_a_map_with_a_file_accepts_writes_before_the_join(world: Worl
     assert new.flags["key"] == 1
     await new.flags.set("last", 3)
     await world.cluster.wait_until(lambda: source.flags == old.flags == new.flags == {"key": 1, "next": 2, "last": 3})
-    assert await world.count_warnings() == 5, "one for each start"
+    assert world.count_warnings() == 5, "one for each start"
 
 
 @in_world
@@ -147,6 +147,7 @@ async def test_unusable_directory_fails_the_start_before_the_join(world: World) 
         await world.start(A, "link")
 
 
+@pytest.mark.slow
 @in_world
 async def test_long_copy_continues_in_the_background_and_keeps_concurrent_writes(world: World) -> None:
     source = await world.start_source(ENTRIES)
@@ -159,9 +160,10 @@ async def test_long_copy_continues_in_the_background_and_keeps_concurrent_writes
     await source.flags.update({second: "remote", "new": 1})
     await world.cluster.wait_until(worker.is_ready, 200)
     assert worker.flags == source.flags == {**ENTRIES, first: "local", second: "remote", "new": 1}
-    assert await world.count_warnings() == 1
+    assert world.count_warnings() == 1
 
 
+@pytest.mark.slow
 @in_world
 async def test_member_that_is_still_copying_is_not_enough_as_a_source(world: World) -> None:
     source = await world.start(A)
@@ -170,12 +172,13 @@ async def test_member_that_is_still_copying_is_not_enough_as_a_source(world: Wor
     workers = await asyncio.wait_for(asyncio.gather(world.start(B), world.start(C)), 2.5)
     await asyncio.sleep(100)
     assert not any(worker.is_ready() for worker in workers)
-    assert await world.count_warnings() == 2
+    assert world.count_warnings() == 2
     await world.cluster.kill(source.member)
     await world.cluster.wait_until(lambda: all(worker.is_ready() for worker in workers))
-    assert await world.count_warnings() == 4, "each must report that its copy has ended without the source"
+    assert world.count_warnings() == 4, "each must report that its copy has ended without the source"
 
 
+@pytest.mark.slow
 @in_world
 async def test_copy_continues_from_another_member_if_its_source_dies(world: World) -> None:
     source = await world.start_source(ENTRIES)
@@ -193,7 +196,7 @@ async def test_source_that_closes_its_map_before_the_copy_causes_a_warning(world
     source = await world.start_source({"key": 1})
     source.member.remove_handler("map/flags/describe")
     assert (await world.start(B)).is_ready()
-    assert await world.count_warnings() == 1
+    assert world.count_warnings() == 1
 
 
 @in_world
@@ -202,7 +205,7 @@ async def test_member_that_is_down_causes_one_warning_and_no_delay(world: World)
     await world.cluster.converged()
     for endpoint in (B, C):  # The second has a live source, so it does not warn.
         assert (await asyncio.wait_for(world.start(endpoint), 0.5)).is_ready()
-    assert await world.count_warnings() == 1
+    assert world.count_warnings() == 1
 
 
 @in_world
@@ -212,7 +215,7 @@ async def test_blocked_member_is_skipped_if_another_delivers(world: World) -> No
     source.block()
     worker = await world.start(C)
     assert (worker.is_ready(), worker.flags.copy()) == (True, {"key": 1})
-    assert await world.count_warnings() == 0
+    assert world.count_warnings() == 0
 
 
 @in_world

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -14,10 +15,11 @@ from typing import Any
 
 import pytest
 
-from gossiper import GossipConfig, Gossiper, LifecycleError
+from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError, UserEvent
 from gossiper.member.engine_access import EngineAccess
 from gossiper.member.protocol_loop import ProtocolLoop, _get_protocol_loop
 from gossiper.member.runs import Tenure
+from gossiper.testing import MemoryCluster, run
 from peerkit import log_queue
 from peerkit.logs import get_logger
 
@@ -220,3 +222,59 @@ async def test_end_of_a_tenure_wakes_all_sleepers() -> None:
     tenure._end()
     tenure._end()
     assert await asyncio.gather(*sleepers) == [False] * 3
+
+
+@pytest.fixture
+def slow_log(member: Gossiper) -> Iterator[list[str]]:
+    """Provide the errors that a slow handler has written. ``member`` has started the log thread, as any test may."""
+    messages: list[str] = []
+
+    class SlowHandler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            time.sleep(0.02)
+            messages.append(record.getMessage())
+
+    logging.root.addHandler(handler := SlowHandler(logging.ERROR))
+    yield messages
+    logging.root.removeHandler(handler)
+
+
+def test_failure_in_virtual_time_is_logged_immediately(slow_log: list[str]) -> None:
+    async def scenario() -> None:
+        async with MemoryCluster() as cluster:
+            node = await cluster.start_node()
+            node.on_event(lambda _: 1 / 0)
+            await asyncio.sleep(1)
+            await node.broadcast("deploy")
+            await asyncio.sleep(1)
+            assert slow_log
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("own_thread", [False, True])
+async def test_failure_of_a_last_async_callback_is_logged_before_stop_returns(
+    slow_log: list[str], own_thread: bool
+) -> None:
+    async def fail_after_the_stop(event: object) -> None:
+        if isinstance(event, UserEvent):
+            await node.wait_stopped()
+            raise ZeroDivisionError
+
+    async with AsyncGossiper(GossipConfig.local(), own_thread=own_thread) as node:
+        node.on_event(fail_after_the_stop)
+        await node.broadcast("deploy")
+    assert len(slow_log) == 1
+
+
+def test_failure_of_a_last_callback_is_logged_before_stop_returns(member: Gossiper, slow_log: list[str]) -> None:
+    def fail_after_the_stop(event: object) -> None:
+        if isinstance(event, UserEvent):
+            member.wait_stopped()
+            time.sleep(0.05)
+            raise ZeroDivisionError
+
+    member.on_event(fail_after_the_stop)
+    member.broadcast("deploy")
+    member.stop()
+    assert len(slow_log) == 1
