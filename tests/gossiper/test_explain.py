@@ -233,6 +233,7 @@ def test_old_heartbeats_are_not_reported_as_silence() -> None:
     assert "did not reply to this node" in get_verdict(with_failed_probe)
 
 
+@pytest.mark.slow
 def test_member_that_fails_with_its_watcher_is_not_reported_as_silent_for_long() -> None:
     cluster = make_settled_cluster(12)
     cluster.run(60)

@@ -73,6 +73,7 @@ def write_line(process: subprocess.Popen[str], line: str = "") -> None:
 # -- two users --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_same_name_with_another_users_secret_is_another_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., None]
 ) -> None:

@@ -101,6 +101,7 @@ def test_history_is_linearizable_until_its_last_read(history: list[Operation]) -
     assert find_anomaly(history) is not None
 
 
+@pytest.mark.slow
 def test_store_that_drops_too_many_rows_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     drop_range = MemoryRowStore.drop_range
     monkeypatch.setattr(MemoryRowStore, "drop_range", lambda store, _range: drop_range(store, TokenRange.full()))

@@ -90,6 +90,7 @@ def test_job_completes_each_period_once_within_its_attempts(seed: int) -> None:
     assert counts["runs started"]
 
 
+@pytest.mark.slow
 def test_failover_is_measured_from_the_first_detection() -> None:
     """In this seed, members detect the crash from heartbeats, and some do so only after the successor has claimed."""
     result = run_seed(Options(seed=1, leaders=True, seconds=1))

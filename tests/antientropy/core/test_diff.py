@@ -134,6 +134,7 @@ def test_every_strategy_matches_brute_force(strategy: Strategy, share: float) ->
     assert_matches_brute_force(local, remote, locator)
 
 
+@pytest.mark.slow
 @given(
     st.integers(0, 2**32),
     st.integers(0, 700),
@@ -500,6 +501,7 @@ def test_arbitrary_bytes_are_a_valid_request_or_rejected(data: bytes) -> None:
     assert LocateReply.decode(reply.encode(request), request).encode(request) == reply.encode(request)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2), st.data())
 @settings(max_examples=scale_for_soak(60), deadline=None)
 def test_corrupted_reply_is_accepted_or_rejected_cleanly(strategy_index: int, data: st.DataObject) -> None:

@@ -136,6 +136,7 @@ def test_restricted_bank_equals_bank_built_from_rows_in_range(one: int, other: i
     assert bank.equals(SketchBank.build(rows, 1))
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.integers(0, 60), st.integers(0, 60), st.integers(0, 8))
 @settings(max_examples=scale_for_soak(25), deadline=None)
 def test_any_difference_is_decoded_from_incremental_symbols(

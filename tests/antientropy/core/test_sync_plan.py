@@ -57,6 +57,7 @@ def apply_plan(plan: RepairPlan, replicas: list[Replica]) -> list[Replica]:
 replica_strategy = st.dictionaries(st.integers(0, 12), st.tuples(st.integers(1, 3), st.integers(0, 2)), max_size=13)
 
 
+@pytest.mark.slow
 @settings(max_examples=scale_for_soak(80), deadline=None)
 @given(st.lists(replica_strategy, min_size=2, max_size=5))
 def test_plan_makes_all_replicas_equal_with_the_fewest_copies(replicas: list[Replica]) -> None:

@@ -118,6 +118,7 @@ async def test_write_wins_over_what_its_writer_saw_whatever_the_clocks(maps: Map
     assert ahead["key"] == behind["key"] == "second"
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_sides_that_exceed_the_limit_together_converge(maps: Maps, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MAP_KEYS_MAX", 2_001)
@@ -146,6 +147,7 @@ async def test_write_beyond_a_limit_changes_nothing(maps: Maps, monkeypatch: pyt
     assert not a
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_members_that_agree_make_no_calls(maps: Maps) -> None:
     opened = [await maps.open(number) for number in range(3)]
@@ -157,6 +159,7 @@ async def test_members_that_agree_make_no_calls(maps: Maps) -> None:
     assert ('antientropy_map_entries{map="flags"}', 1) in maps.members[2].metrics.snapshot()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_constant_writes_do_not_postpone_a_repair(maps: Maps) -> None:
     a, b = await maps.open(0), await maps.open(1)
@@ -170,6 +173,7 @@ async def test_constant_writes_do_not_postpone_a_repair(maps: Maps) -> None:
     assert "missed" in b
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_new_file_has_the_whole_map(maps: Maps) -> None:
     await (await maps.open(0)).update(entries := {str(number): number for number in range(3_000)})

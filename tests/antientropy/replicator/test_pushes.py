@@ -122,6 +122,7 @@ def test_store_that_is_down_is_skipped_without_a_warning(absence: str) -> None:
         assert count_misses(a) == count_misses(new) == 0
 
 
+@pytest.mark.slow
 def test_stop_delivers_what_is_queued() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:

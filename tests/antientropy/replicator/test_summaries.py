@@ -88,6 +88,7 @@ def test_running_repair_is_incomplete_only_once_it_is_broken_off(ending: str) ->
         assert (await summarize(b)).incomplete
 
 
+@pytest.mark.slow
 def test_options_and_descriptions_refer_to_stores() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -99,6 +100,7 @@ def test_options_and_descriptions_refer_to_stores() -> None:
         assert (description.replication_factor, list(description.held_ratios.values())) == (2, [1.0] * 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restriction", ["stores", "tokens", "preview"])
 def test_repair_of_only_some_stores_or_rows_leaves_the_due_one_due(restriction: str) -> None:
     @in_cluster

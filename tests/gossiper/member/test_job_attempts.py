@@ -65,6 +65,7 @@ def count(members: tuple[AsyncGossiper, ...], name: str) -> float:
     return sum(member.metrics.value(f"gossiper_job_periods_{name}_total", role="job") for member in members)
 
 
+@pytest.mark.slow
 @cluster_of(5)
 async def test_job_that_kills_its_member_gets_three_attempts(
     cluster: Members, caplog: pytest.LogCaptureFixture
@@ -118,6 +119,7 @@ async def test_finished_run_is_remembered_by_every_disk(cluster: Members) -> Non
     assert (restarted.jobs()[0].leader is not None, len(job.runs)) == (True, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0, 20])
 @cluster_of(3)
 async def test_drain_hands_the_role_over_after_the_run(cluster: Members, seconds: int) -> None:
@@ -145,6 +147,7 @@ async def test_member_that_hangs_during_a_run_loses_the_role_after_the_period(cl
     assert job.finished_count > 0
 
 
+@pytest.mark.slow
 @cluster_of(3)
 async def test_failing_leader_passes_the_role_to_each_other_candidate(cluster: Members) -> None:
     async def fail_on_two_members(member: AsyncGossiper) -> None:
@@ -185,6 +188,7 @@ async def test_skipped_periods_are_logged_and_counted(cluster: Members, caplog: 
     assert "skipped" in caplog.text
 
 
+@pytest.mark.slow
 @cluster_of(3)
 async def test_leader_that_gets_no_reply_starts_no_run(cluster: Members) -> None:
     job = Job(interval_seconds=1).add_to(*cluster.nodes)
@@ -199,6 +203,7 @@ async def test_leader_that_gets_no_reply_starts_no_run(cluster: Members) -> None
     await cluster.heal()
 
 
+@pytest.mark.slow
 @cluster_of(2)
 async def test_clock_that_is_a_little_behind_repeats_nothing(cluster: Members) -> None:
     job = Job(interval_seconds=3600).add_to(*cluster.nodes)
@@ -210,6 +215,7 @@ async def test_clock_that_is_a_little_behind_repeats_nothing(cluster: Members) -
     assert len(job.runs) == 1
 
 
+@pytest.mark.slow
 @cluster_of(2)
 async def test_cron_job_waits_for_its_time_and_is_reported(cluster: Members) -> None:
     member, observer = cluster.nodes
@@ -337,6 +343,7 @@ async def test_periods_differ_when_the_clocks_go_back(cluster: Members) -> None:
     assert [f"{period:%H:%M}" for period in {run.period for run in job.runs}] == ["02:30", "02:30"]
 
 
+@pytest.mark.slow
 @cluster_of(3)
 async def test_run_is_reported_as_running_after_an_isolated_member_has_given_up(cluster: Members) -> None:
     job = Job(lambda member: asyncio.sleep(300) if member is job.members[0] else fail(member), retries=2)
@@ -412,6 +419,7 @@ async def test_job_that_is_stuck_on_its_only_candidate_is_reported_as_overdue(cl
     assert (report.outcome, report.leader, report.overdue_seconds > 20) == ("timed_out", None, True)
 
 
+@pytest.mark.slow
 @cluster_of(2)
 @pytest.mark.parametrize("behavior", [fail, lambda _: asyncio.sleep(DAY)], ids=["fails", "hangs"])
 @pytest.mark.parametrize(("interval_seconds", "late_seconds"), [(10, 35), (200, 61)])
@@ -457,6 +465,7 @@ async def test_job_stays_overdue_when_its_last_candidate_is_no_longer_known(clus
     assert observer.metrics.value("gossiper_job_overdue_seconds", role="job") > 20
 
 
+@pytest.mark.slow
 @cluster_of(2)
 @pytest.mark.parametrize(("settings", "outcome"), [({}, "succeeded"), ({"retries": 2}, "abandoned")])
 async def test_monthly_job_outlasts_an_outage_unless_its_retries_are_limited(
@@ -482,6 +491,7 @@ async def test_orderly_stops_use_up_no_retry(cluster: Members, method: str) -> N
     assert ([run.attempt for run in job.runs], seed.jobs()[0].outcome) == ([1, 2, 3, 4, 5], "succeeded")
 
 
+@pytest.mark.slow
 @cluster_of(1)
 async def test_replacing_the_leader_does_not_move_the_retry_of_a_long_run(cluster: Members) -> None:
     member = await cluster.start_node()
@@ -517,6 +527,7 @@ async def test_run_survives_partitions_into_equal_sides(cluster: Members, size: 
             assert (report.outcome, report.leader and report.leader.token) == ("running", job.runs[0].token)
 
 
+@pytest.mark.slow
 @cluster_of(2)
 @pytest.mark.parametrize("does_report", [True, False])
 async def test_older_tenure_recovers_if_the_store_has_seen_the_newer_token(cluster: Members, does_report: bool) -> None:

@@ -382,6 +382,7 @@ def test_coroutine_that_a_plain_function_returns_counts_as_a_failure(eventually:
         eventually(lambda: member.metrics.value("gossiper_job_runs_total", outcome="failed"))
 
 
+@pytest.mark.slow
 def test_exit_finishes_a_stop_that_was_cancelled(eventually: Callable[..., None]) -> None:
     program = """
 import asyncio, sys

@@ -75,6 +75,7 @@ def test_member_starts_again_on_another_loop_with_all_that_was_added(ending: str
         asyncio.run(use(number))
 
 
+@pytest.mark.slow
 def test_blocking_member_rejoins_with_its_job_and_its_map(eventually: Eventually) -> None:
     seed = Gossiper(GossipConfig.local())
     original = SharedMap(seed, "flags")

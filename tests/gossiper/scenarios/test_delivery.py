@@ -67,6 +67,7 @@ async def test_broadcast_right_after_start_arrives_without_stop(cluster: Members
     assert [list_heard(cluster, node) for node in cluster.nodes[:3]] == [["a"]] * 3
 
 
+@pytest.mark.slow
 @cluster_of(2)
 async def test_burst_before_stop_arrives(cluster: Members) -> None:
     nodes = cluster.nodes

@@ -85,6 +85,7 @@ def test_halves_that_are_joined_by_one_member_convict_nobody(size: int, bridge_i
 # -- readiness --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @cluster_of(0)
 async def test_convicted_member_is_not_ready_until_it_is_readmitted(cluster: Members) -> None:
     *others, convicted = await start_members(cluster, 4)
@@ -131,6 +132,7 @@ async def test_last_member_stays_ready(cluster: Members, mode: str, ending: str)
     assert [view.endpoint for view in last.members(alive=True)] == [last.endpoint]
 
 
+@pytest.mark.slow
 @MODES
 @pytest.mark.parametrize("minority_size", [1, 2])
 @cluster_of(0)

@@ -48,6 +48,7 @@ async def test_members_seeded_by_load_balancer_form_one_cluster() -> None:
         await wait_until(lambda: are_all_alive(*members))
 
 
+@pytest.mark.slow
 async def test_members_that_swap_addresses_are_found_once_names_are_updated(tmp_path: Path) -> None:
     """Members find each other again, although existing connections still lead to the previously resolved addresses."""
     async with AsyncExitStack() as stack:

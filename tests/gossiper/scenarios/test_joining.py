@@ -115,6 +115,7 @@ async def test_node_becomes_member_when_application_sets_normal_status(cluster: 
         joining_node.set_status("BOOT")
 
 
+@pytest.mark.slow
 @cluster_of(2)
 async def test_node_that_dies_while_joining_is_forgotten_and_can_retry(cluster: Members) -> None:
     a, _ = cluster.nodes

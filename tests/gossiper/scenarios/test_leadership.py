@@ -181,6 +181,7 @@ async def test_followers_that_have_just_restarted_count_for_the_leader(
     await assert_majority_keeps_leader(cluster, leader, token, majority, 20)
 
 
+@pytest.mark.slow
 @cluster_of(3, metadata=WORKERS)
 async def test_side_that_has_grown_since_its_election_keeps_its_leader(cluster: Members) -> None:
     old, _ = await elect(cluster)
@@ -209,6 +210,7 @@ async def test_former_leader_does_not_claim_while_the_partition_heals(cluster: M
     await assert_majority_keeps_leader(cluster, cluster.node(claim.endpoint), claim.token, majority, 20)
 
 
+@pytest.mark.slow
 @cluster_of(5, metadata=WORKERS)
 async def test_leader_on_the_smaller_side_resigns_and_does_not_return(cluster: Members) -> None:
     old, old_token = await elect(cluster)
@@ -236,6 +238,7 @@ async def test_survivors_lead_a_minute_after_most_hosts_are_lost(cluster: Member
     await cluster.heal()
 
 
+@pytest.mark.slow
 @cluster_of(5, metadata=WORKERS)
 async def test_smaller_side_fills_no_vacancy_before_it_has_noticed_the_partition(cluster: Members) -> None:
     old, _ = await elect(cluster)
@@ -330,6 +333,7 @@ async def test_candidate_that_reaches_most_members_only_through_a_relay_leads_af
     await cluster.heal()
 
 
+@pytest.mark.slow
 @cluster_of(7, metadata=WORKERS)
 async def test_members_that_have_exited_do_not_count_against_the_rest(cluster: Members) -> None:
     leader, token = await elect(cluster)
@@ -359,6 +363,7 @@ async def test_probation_gives_way_only_if_there_is_no_substitute(cluster: Membe
     await asyncio.sleep(130)
 
 
+@pytest.mark.slow
 @cluster_of(5, metadata=WORKERS, min_members=3)
 async def test_minority_does_not_lead(cluster: Members) -> None:
     old, _ = await elect(cluster)
@@ -384,6 +389,7 @@ async def assert_cut_off_leader_is_replaced(cluster: Members, *, sends: bool, re
     await cluster.heal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sends", "receives"), [(True, False), (False, True), (False, False)])
 @cluster_of(3, metadata=WORKERS, min_members=2)
 async def test_leader_that_gets_no_replies_is_replaced(cluster: Members, *, sends: bool, receives: bool) -> None:
@@ -408,6 +414,7 @@ async def test_leader_says_why_it_resigns(cluster: Members, caplog: pytest.LogCa
     await cluster.wait_until(lambda: "in contact with 1 member(s), but min_members is 2" in caplog.text)
 
 
+@pytest.mark.slow
 @cluster_of(5, metadata=WORKERS, min_members=3)
 async def test_silent_suspects_do_not_count_as_members(cluster: Members) -> None:
     old, _ = await elect(cluster)
@@ -462,6 +469,7 @@ async def test_member_that_nobody_can_reach_does_not_lead(cluster: Members, *, h
     await cluster.stop(hidden)
 
 
+@pytest.mark.slow
 @cluster_of(3, metadata=WORKERS)
 async def test_leader_is_not_displaced_by_a_member_that_cannot_reach_it(cluster: Members) -> None:
     leader, token = await elect(cluster)
@@ -557,6 +565,7 @@ async def start_two_workers_and_five_others(
     return leader, workers[workers[0] is leader], others, token
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_candidate", ["running", "stopped", "killed"])
 @cluster_of(0)
 async def test_leader_stays_in_a_minority_if_no_candidate_is_on_the_other_side(
@@ -572,6 +581,7 @@ async def test_leader_stays_in_a_minority_if_no_candidate_is_on_the_other_side(
     assert list_named(cluster) == {(leader.endpoint, token)}
 
 
+@pytest.mark.slow
 @cluster_of(0)
 async def test_job_keeps_running_in_a_minority_that_has_all_candidates(cluster: Members) -> None:
     leader, worker, others, _ = await start_two_workers_and_five_others(cluster)
@@ -588,6 +598,7 @@ async def test_job_keeps_running_in_a_minority_that_has_all_candidates(cluster: 
     assert {later - earlier for earlier, later in pairwise(periods)} == {2}
 
 
+@pytest.mark.slow
 @cluster_of(0)
 async def test_leader_in_a_minority_resigns_if_one_candidate_is_on_the_other_side(cluster: Members) -> None:
     leader, worker, others, token = await start_two_workers_and_five_others(cluster)
@@ -596,6 +607,7 @@ async def test_leader_in_a_minority_resigns_if_one_candidate_is_on_the_other_sid
     assert [(claim.endpoint, claim.token > token) for claim in list_claims(cluster)] == [(worker.endpoint, True)]
 
 
+@pytest.mark.slow
 @cluster_of(0)
 async def test_min_members_applies_to_a_minority_that_has_all_candidates(cluster: Members) -> None:
     leader, worker, others, _ = await start_two_workers_and_five_others(cluster, min_members=3)
@@ -604,6 +616,7 @@ async def test_min_members_applies_to_a_minority_that_has_all_candidates(cluster
     assert list_claims(cluster) == []
 
 
+@pytest.mark.slow
 @cluster_of(0)
 async def test_minority_that_has_all_candidates_fills_no_vacancy_at_first(cluster: Members) -> None:
     leader, worker, others, _ = await start_two_workers_and_five_others(cluster)
@@ -615,6 +628,7 @@ async def test_minority_that_has_all_candidates_fills_no_vacancy_at_first(cluste
     await cluster.wait_until(lambda: bool(list_claims(cluster)), timeout_seconds=90)
 
 
+@pytest.mark.slow
 @cluster_of(0)
 async def test_candidate_that_starts_on_the_other_side_leads_too_until_the_partition_heals(cluster: Members) -> None:
     leader, worker, others, _ = await start_two_workers_and_five_others(cluster)

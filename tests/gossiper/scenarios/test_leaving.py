@@ -333,6 +333,7 @@ async def test_forgotten_member_that_resumes_returns_at_once(cluster: Members) -
     await cluster.wait_for_view(node, "alive", within_seconds=10)
 
 
+@pytest.mark.slow
 @cluster_of(4)
 async def test_member_that_was_running_refutes_a_removal_of_its_earlier_generation(cluster: Members) -> None:
     seed, isolated, b, c = cluster.nodes

@@ -294,6 +294,7 @@ async def test_in_flight_requests_per_peer_and_kind_are_bounded(cluster: Members
     assert transport.in_flight.total() == 0
 
 
+@pytest.mark.slow
 @cluster_of(0)
 async def test_total_in_flight_requests_are_bounded(cluster: Members) -> None:
     transport, member = create_silent_member(interval_seconds=0.1, rpc_timeout_seconds=30.0)

@@ -43,6 +43,7 @@ async def test_peer_that_missed_an_update_never_shows_a_state_that_was_not_publi
     assert (change.new.get("host"), change.new.get("port")) == ("new", "newer")
 
 
+@pytest.mark.slow
 @cluster_of(12)
 async def test_update_is_pushed_although_peers_lack_an_earlier_quiet_one(cluster: Members) -> None:
     a = cluster.nodes[0]
@@ -161,6 +162,7 @@ async def test_cancelled_publish_does_not_affect_other_calls(cluster: Members, p
 # -- subscribers ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @cluster_of(1)
 async def test_slow_watch_never_yields_stale_value(cluster: Members) -> None:
     (member,) = cluster.nodes
@@ -175,6 +177,7 @@ async def test_slow_watch_never_yields_stale_value(cluster: Members) -> None:
     assert (await anext(watch)).value == "the next"
 
 
+@pytest.mark.slow
 @cluster_of(1)
 async def test_slow_subscriber_receives_count_of_missed_events(cluster: Members) -> None:
     (member,) = cluster.nodes

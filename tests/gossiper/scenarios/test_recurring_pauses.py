@@ -61,8 +61,9 @@ async def collect_reports(node: AsyncGossiper) -> dict[str, PhiReport]:
     return {report.endpoint: report for report in (await collect_phi_report(node._runner, 2.0)).endpoints}
 
 
+@pytest.mark.slow
 @KINDS
-@pytest.mark.parametrize(("size", "seconds"), [(2, 6), (3, 5), (3, 15.5), pytest.param(7, 11, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("size", "seconds"), [(2, 6), (3, 5), (3, 15.5), (7, 11)])
 @cluster_of(0)
 async def test_third_pause_causes_no_conviction(cluster: Members, size: int, seconds: float, kind: str) -> None:
     *_, member = [await cluster.start_node() for _ in range(size)]
@@ -73,6 +74,7 @@ async def test_third_pause_causes_no_conviction(cluster: Members, size: int, sec
     assert seconds < await time_conviction(cluster, member) < min(21.5, 1.25 * (seconds + 2) + 1.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first_delay_seconds", "gap_seconds"), [(0, 3), (3, 1.2)])
 @cluster_of(5)
 async def test_pauses_soon_after_the_start_or_a_readmission_are_learned(
@@ -116,6 +118,7 @@ async def test_slack_ends_when_the_pauses_have_left_the_window(cluster: Members)
     assert await time_conviction(cluster, member) < PUNCTUAL_SECONDS
 
 
+@pytest.mark.slow
 @KINDS
 @pytest.mark.parametrize("seconds", [2.4, 3.6, 6, 14])
 @cluster_of(4)
@@ -128,6 +131,7 @@ async def test_stalls_of_a_watcher_give_no_other_member_slack(cluster: Members, 
     assert await time_conviction(cluster, cluster.node(watched)) < PUNCTUAL_SECONDS
 
 
+@pytest.mark.slow
 @cluster_of(4)
 async def test_broken_link_to_the_watcher_gives_no_slack(cluster: Members) -> None:
     await asyncio.sleep(3)
@@ -140,6 +144,7 @@ async def test_broken_link_to_the_watcher_gives_no_slack(cluster: Members) -> No
     assert [report.slack_seconds for report in watcher.failure_detector().endpoints] == [0, 0, 0]
 
 
+@pytest.mark.slow
 @cluster_of(4)
 async def test_frequent_pauses_do_not_keep_a_member_on_probation(cluster: Members) -> None:
     await asyncio.sleep(3)
@@ -153,6 +158,7 @@ async def test_frequent_pauses_do_not_keep_a_member_on_probation(cluster: Member
     assert count_convictions(cluster, member) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_paused", [False, True])
 @cluster_of(4)
 async def test_slack_does_not_delay_the_detection_of_an_exit(cluster: Members, is_paused: bool) -> None:
@@ -175,6 +181,7 @@ async def test_member_with_slack_is_convicted_promptly_if_its_watcher_fails_too(
     await cluster.wait_for_view(member, "down", by=set(cluster.nodes) - {member, watcher}, within_seconds=10)
 
 
+@pytest.mark.slow
 @cluster_of(5)
 async def test_slack_outlasts_the_conviction_of_the_next_member(cluster: Members) -> None:
     member = cluster.nodes[4]
@@ -211,6 +218,7 @@ async def test_gossiped_heartbeats_learn_nothing(cluster: Members) -> None:
 # -- what an operator sees ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @cluster_of(4)
 async def test_slack_is_logged_once_and_shown_by_every_node(cluster: Members, caplog: pytest.LogCaptureFixture) -> None:
     *others, member = cluster.nodes
@@ -255,6 +263,7 @@ async def test_timeout_at_a_conviction_includes_the_extension_for_a_slow_member(
     assert report.timeout_seconds > 6
 
 
+@pytest.mark.slow
 @cluster_of(6)
 async def test_every_node_shows_the_values_of_a_conviction(cluster: Members) -> None:
     *others, member = cluster.nodes
@@ -283,6 +292,7 @@ async def test_another_monitor_has_the_values_if_the_watcher_has_failed_since(cl
     assert (report.observer not in {"", watcher.endpoint}, report.phi > 1) == (True, True)
 
 
+@pytest.mark.slow
 @cluster_of(8)
 async def test_calls_are_bounded_and_start_with_the_members_that_are_down(
     cluster: Members, monkeypatch: pytest.MonkeyPatch

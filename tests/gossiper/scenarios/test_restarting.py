@@ -33,6 +33,7 @@ async def test_all_members_detect_crash_and_restart(cluster: Members) -> None:
     assert cluster.get_events(a, c) == cluster.get_events(b, c) == CRASH_AND_RESTART_EVENTS
 
 
+@pytest.mark.slow
 @cluster_of(3)
 async def test_graceful_stop_is_known_immediately_and_remembered(cluster: Members) -> None:
     """Peers learn of a shutdown immediately, and so does a member that restarts later and never saw the node alive."""

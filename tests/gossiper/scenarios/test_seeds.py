@@ -341,6 +341,7 @@ async def test_address_reused_by_other_cluster_does_not_merge_clusters(
     assert count_log_records(caplog, f"{B}, the address of a dead member") == 2
 
 
+@pytest.mark.slow
 @cluster_of(0)
 async def test_seed_address_reused_by_other_cluster_merges_clusters_with_warning(
     cluster: Members, caplog: pytest.LogCaptureFixture

@@ -52,6 +52,7 @@ def test_newcomers_do_not_bring_back_a_forgotten_member(
     run(scenario())
 
 
+@pytest.mark.slow
 @DETECTORS
 @pytest.mark.parametrize("offset_seconds", [-7200, 7200])
 def test_member_whose_clock_is_off_by_more_than_forget_seconds_joins(

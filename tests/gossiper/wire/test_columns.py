@@ -189,6 +189,7 @@ def encode_empty_values(state_count: int) -> bytes:
     )
 
 
+@pytest.mark.slow
 def test_values_of_all_states_together_are_limited() -> None:
     state_count = limits.VALUES_PER_MESSAGE_MAX // limits.STATES_PER_ENDPOINT_MAX
     assert len(codec.decode_ack2(encode_empty_values(state_count)).states) == state_count

@@ -73,6 +73,7 @@ async def test_backup_through_an_outdated_node_is_restored_into_another_size(
     assert await read_all(y) == ROWS
 
 
+@pytest.mark.slow
 async def test_truncated_or_damaged_file_causes_no_write(nodes: InProcessNodes, backup: Path) -> None:
     (target,) = await nodes.start_cluster("target")
     data = backup.read_bytes()
@@ -83,6 +84,7 @@ async def test_truncated_or_damaged_file_causes_no_write(nodes: InProcessNodes, 
     assert await read_all(target) == {}
 
 
+@pytest.mark.slow
 async def test_interrupted_restore_continues_only_on_request(
     nodes: InProcessNodes, backup: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

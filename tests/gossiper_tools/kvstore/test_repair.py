@@ -40,6 +40,7 @@ async def run_repair(node: KvStoreNode) -> RepairUpdate:
         return [update async for update in updates][-1]
 
 
+@pytest.mark.slow
 async def test_repair_streams_missing_rows_and_updates_the_metrics(nodes: InProcessNodes) -> None:
     first, second = await start_diverged_nodes(nodes)
     final_update = await run_repair(second)
@@ -54,6 +55,7 @@ async def test_repair_streams_missing_rows_and_updates_the_metrics(nodes: InProc
         assert (await run_repair(first)).state is RepairState.COMPLETED
 
 
+@pytest.mark.slow
 async def test_damaged_replica_neither_serves_nor_spreads_its_rows(
     nodes: InProcessNodes, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -84,6 +86,7 @@ async def test_damaged_replica_neither_serves_nor_spreads_its_rows(
     await wait_until(lambda: {row.key: row.value for row in refilled.store.scan()} == rows)
 
 
+@pytest.mark.slow
 async def test_node_stops_cleanly_during_a_repair(nodes: InProcessNodes) -> None:
     _, second = await start_diverged_nodes(nodes, repair_bytes_per_second=500.0)
     service = second.sharded.repair_service

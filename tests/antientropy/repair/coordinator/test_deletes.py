@@ -314,6 +314,7 @@ async def test_purge_after_the_validation_is_taken_into_account(scenario: Scenar
     assert not scenario.cluster[0].rows()
 
 
+@pytest.mark.slow
 async def test_purge_watermarks_survive_replacement_of_every_node_that_purged(scenario: Scenario) -> None:
     """A stale replica is rejected even if the other peer's rows match the coordinator's."""
     cluster = scenario.cluster
@@ -457,6 +458,7 @@ async def test_writes_are_accepted_again_after_fast_clock_is_corrected(
         await wait_until(lambda: "rejects" in caplog.text)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("seed", range(scale_for_soak(2)))
 @patch.object(limits, "IN_FLIGHT_SECONDS", 0.01)

@@ -92,6 +92,7 @@ def test_snapshot_has_exactly_the_rows_outside_the_gaps(depth: int, seed: int) -
         assert index.equals(snapshot.index)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [100, 5_000])
 async def test_round_trips_follow_the_replica_sets_and_no_row_enters_a_gap(changes: int) -> None:
     stores = [MemoryRowStore() for _ in range(3)]
@@ -148,6 +149,7 @@ def damage_one_range(cluster: Cluster) -> None:
     replica.snapshot = snapshot_if_intact  # type: ignore[method-assign, assignment] # a damaged store
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [RepairMode.REPAIR, RepairMode.PREVIEW])
 @pytest.mark.parametrize("add_fault", [add_unstorable_row, make_peer_stale, make_coordinator_stale, damage_one_range])
 async def test_fault_in_one_range_has_the_same_outcome_as_in_separate_repairs(
@@ -191,6 +193,7 @@ async def test_only_the_ranges_without_a_fault_are_reported_as_synchronized() ->
     assert [part for call in on_synced.await_args_list for part in call.args[0]] == [*ranges[:2], *ranges[3:]]
 
 
+@pytest.mark.slow
 @patch("antientropy.core.index.ROWS_LISTED_PER_REPLY_MAX", 50)
 @patch.object(limits, "PASS_ROWS_MAX", 20)
 async def test_each_range_keeps_its_senders_and_its_gaps_when_a_session_is_resumed() -> None:
@@ -288,6 +291,7 @@ async def test_leased_range_delays_the_others_of_its_session_only_briefly() -> N
         assert [fault.token_ranges for fault in updates[-1].faults] == [(FEW[4],)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("partitions", "seconds"), [([4], 1), (list(range(256)), 20)])
 @in_virtual_time
 async def test_ranges_still_share_a_session_after_waiting_for_a_lease(partitions: list[int], seconds: int) -> None:

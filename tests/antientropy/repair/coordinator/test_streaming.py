@@ -168,6 +168,7 @@ def make_largest_rows() -> tuple[list[MemoryRowStore], list[Row]]:
     return stores, rows
 
 
+@pytest.mark.slow
 async def test_largest_rows_are_streamed_over_grpc() -> None:
     stores, rows = make_largest_rows()
     async with grpc_cluster(*stores) as cluster:
@@ -175,6 +176,7 @@ async def test_largest_rows_are_streamed_over_grpc() -> None:
     assert all(store.get(row.key) == row for store in stores for row in rows)
 
 
+@pytest.mark.slow
 async def test_largest_rows_pass_the_listener_of_a_gossiper() -> None:
     stores, rows = make_largest_rows()
     with ExitStack() as sockets:

@@ -114,6 +114,7 @@ def test_last_survivors_convict_all_others(survivor_count: int) -> None:
     assert len(cluster.get_convictions()) == survivor_count * (12 - survivor_count)
 
 
+@pytest.mark.slow
 def test_partitions_convict_each_other_and_recover_without_convicting_their_own_side() -> None:
     cluster = make_monitored_cluster(9)
     cluster.isolate(*list(cluster.engines)[:4])
@@ -189,6 +190,7 @@ def test_firewall_between_two_groups_causes_bounded_traffic() -> None:
     assert cluster.sent_counts["EchoRequest"] < 20 * 30
 
 
+@pytest.mark.slow
 def test_observer_without_replies_causes_no_conviction_elsewhere() -> None:
     cluster = make_monitored_cluster(12)
     cluster.cut_links.update((other, A) for other in cluster.engines if other != A)

@@ -459,6 +459,7 @@ def test_probes_and_requests_in_flight_are_bounded_when_all_peers_fail() -> None
     assert (node.state.peers.investigations, node.state.overlay.silent) == ({}, {})
 
 
+@pytest.mark.slow
 def test_many_convictions_are_verified_with_bounded_probes() -> None:
     node = Watcher(120)
     node.silent.update(set(node.peers) - {node.relays[0]})

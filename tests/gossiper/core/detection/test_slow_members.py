@@ -13,6 +13,7 @@ from gossiper.limits import HEALTH_SCORE_MAX
 from gossiper.testing import Crossing, Fault, FaultKind, MemoryCluster, run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_watcher_running", [True, False])
 def test_conviction_waits_for_a_running_watcher_that_knows_the_member_is_slow(is_watcher_running: bool) -> None:
     cluster, member = make_monitored_cluster(8), "10.0.0.3:7000"

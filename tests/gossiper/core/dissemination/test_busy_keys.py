@@ -45,6 +45,7 @@ def keep_changing(cluster: Cluster, owners: Sequence[str], keys: Sequence[str], 
             finish_round(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owners", "keys", "per_round"),
     [([A], ["load"], 10), (ENDPOINTS, ["load"], 3), (ENDPOINTS, ["load", "queue", "memory"], 3)],
@@ -70,6 +71,7 @@ def test_key_that_is_becoming_busy_does_not_delay_others() -> None:
             assert is_pushed(cluster, B, f"key{number}")
 
 
+@pytest.mark.slow
 def test_key_that_all_members_change_at_the_same_moment_does_not_delay_others() -> None:
     cluster = make_monitored_cluster(50)
     for endpoint in cluster.engines:
@@ -78,6 +80,7 @@ def test_key_that_all_members_change_at_the_same_moment_does_not_delay_others() 
     assert is_pushed(cluster, A, "version")
 
 
+@pytest.mark.slow
 def test_key_that_changes_once_a_second_is_pushed_and_does_not_delay_others() -> None:
     cluster = make_monitored_cluster(8)
     for number in range(60):
@@ -96,6 +99,7 @@ def test_busy_key_is_pushed_again_after_it_has_calmed_down() -> None:
     assert is_pushed(cluster, A, "load")
 
 
+@pytest.mark.slow
 def test_busy_key_is_pushed_together_with_a_calm_or_urgent_one() -> None:
     cluster = make_monitored_cluster(8)
     keep_changing(cluster, [A], ["load"], per_round=10, rounds=6)
@@ -108,6 +112,7 @@ def test_busy_key_is_pushed_together_with_a_calm_or_urgent_one() -> None:
         keep_changing(cluster, [A], ["load"], per_round=3, rounds=1)
 
 
+@pytest.mark.slow
 def test_distinct_keys_share_a_budget_and_displace_the_counts_of_others() -> None:
     cluster = make_monitored_cluster(8)
     keep_changing(cluster, [A], ["load"], per_round=10, rounds=6)

@@ -46,6 +46,7 @@ def test_rapid_changes_are_batched() -> None:
     assert cluster.sent_counts["Rumour"] <= 2 * 12 * 4
 
 
+@pytest.mark.slow
 def test_quiet_keys_and_old_states_are_not_pushed() -> None:
     cluster = make_converged_cluster(30, quiet_keys=("noise",))
     cluster.sent_counts.clear()

@@ -44,6 +44,7 @@ def change_health(cluster: Cluster) -> None:
     cluster.dropped_request_types = set()
 
 
+@pytest.mark.slow
 def test_repeated_urgent_changes_omit_settled_values() -> None:
     cluster = make_settled_cluster(12)
     for _ in range(25):
@@ -68,6 +69,7 @@ def test_urgent_change_carries_a_quiet_one_until_that_has_settled(value: str | N
     assert list_pushed_keys(cluster) == {"HEALTH"}
 
 
+@pytest.mark.slow
 def test_old_urgent_change_is_forwarded_by_the_first_member_that_fetches_it() -> None:
     cluster = make_settled_cluster()
     cluster.dropped_request_types = {GossipDigestSyn, Rumour}
@@ -79,6 +81,7 @@ def test_old_urgent_change_is_forwarded_by_the_first_member_that_fetches_it() ->
     assert list_pushed_keys(cluster) == {"HEALTH"}
 
 
+@pytest.mark.slow
 def test_purged_tombstone_does_not_cause_a_full_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local, "TOMBSTONE_TICKS", SETTLED_INTERVALS)
     cluster = make_settled_cluster()
@@ -89,6 +92,7 @@ def test_purged_tombstone_does_not_cause_a_full_state(monkeypatch: pytest.Monkey
     assert not list_uninformed(cluster)
 
 
+@pytest.mark.slow
 def test_urgent_change_is_acknowledged_by_neighbors_that_have_confirmed_nothing_recent() -> None:
     cluster = make_settled_cluster()
     cluster.dispatch(A, Publish({"LOAD": "5"}, 0))
@@ -101,6 +105,7 @@ def test_urgent_change_is_acknowledged_by_neighbors_that_have_confirmed_nothing_
     assert "tokens" not in list_pushed_keys(cluster)
 
 
+@pytest.mark.slow
 def test_member_that_has_just_joined_is_sent_the_full_state() -> None:
     cluster = make_settled_cluster(12)
     cluster.add(NEWCOMER)
@@ -111,6 +116,7 @@ def test_member_that_has_just_joined_is_sent_the_full_state() -> None:
     assert {state.from_version for rumour in rumours for state in rumour.states} == {0}
 
 
+@pytest.mark.slow
 def test_urgent_change_is_sent_in_full_after_an_outage_of_its_owner() -> None:
     cluster = make_settled_cluster(12)
     cluster.isolate(A)
@@ -124,6 +130,7 @@ def test_urgent_change_is_sent_in_full_after_an_outage_of_its_owner() -> None:
     assert not list_uninformed(cluster)
 
 
+@pytest.mark.slow
 def test_member_that_lacks_a_settled_value_fetches_it_in_its_next_round() -> None:
     cluster = make_settled_cluster(12)
     cluster.dispatch(A, Publish({"LOAD": "5"}, 0))

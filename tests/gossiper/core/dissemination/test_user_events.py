@@ -113,6 +113,7 @@ class ReorderingCluster(Cluster):
             super()._deliver(source, send)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scale_for_soak(2)))
 def test_events_are_delivered_once_with_increasing_lamport_times_despite_reordering(seed: int) -> None:
     cluster = make_converged_cluster(12, cluster_class=ReorderingCluster, seed=seed)
@@ -158,6 +159,7 @@ class LossyCluster(Cluster):
         super()._deliver(source, send)
 
 
+@pytest.mark.slow
 def test_event_reaches_all_nodes_despite_message_loss() -> None:
     cluster = make_converged_cluster(20, cluster_class=LossyCluster)
     cluster.loss_rate = 0.2
@@ -181,6 +183,7 @@ def test_state_changes_overtake_event_flood() -> None:
     assert len(get_received_events(cluster, D)) == 1000
 
 
+@pytest.mark.slow
 def test_full_queue_drops_oldest_events_and_counts_them() -> None:
     """The events for a neighbor that hangs fill the queue, which must not keep newer ones from the others."""
     cluster = make_converged_cluster(3)
@@ -247,6 +250,7 @@ application_tasks: set[asyncio.Task[None]] = set()
 """References to the application tasks, which exit when their nodes stop."""
 
 
+@pytest.mark.slow
 def test_application_can_broadcast() -> None:
     async def scenario() -> None:
         async with MemoryCluster() as cluster:

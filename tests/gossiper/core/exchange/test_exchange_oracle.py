@@ -166,6 +166,7 @@ def build_first_syn(engine: GossipEngine, form: SynForm) -> GossipDigestSyn:
 # -- the property -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["monitors", "heartbeats"])
 @settings(max_examples=scale_for_soak(150))
 @given(

@@ -77,6 +77,7 @@ SCENARIOS: dict[Callable[[Cluster], None], list[Phase]] = {
 }
 
 
+@pytest.mark.slow
 def test_scenarios_reach_every_transition_and_only_a_member_leads(monkeypatch: pytest.MonkeyPatch) -> None:
     rows: list[tuple[Phase, Progress]] = []
     apply, handle = Lifecycle.apply, GossipEngine.handle

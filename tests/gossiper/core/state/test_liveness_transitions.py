@@ -107,6 +107,7 @@ SCHEDULES: list[list[Callable[[Cluster], None]]] = [
 ]
 
 
+@pytest.mark.slow
 def test_schedules_of_faults_reach_every_transition(monkeypatch: pytest.MonkeyPatch) -> None:
     reached_rows: set[tuple[LivenessState, Trigger]] = set()
     apply = PeerLiveness.apply
@@ -135,6 +136,7 @@ def list_written_attributes(path: Path) -> set[str]:
     return names if "LivenessState" in path.read_text() else names - {"state"}
 
 
+@pytest.mark.slow
 def test_only_the_state_machine_assigns_the_liveness_fields() -> None:
     names = [field.name for field in fields(Member)]
     liveness_fields = set(names[names.index("state") : names.index("recovering_since") + 1])

@@ -81,6 +81,7 @@ async def keep_writing(cluster: ShardedCluster) -> AsyncIterator[None]:
 # --- the five rules ---
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_rule_1_coordinator_that_has_not_learned_of_a_new_holder_cannot_write(cluster: ShardedCluster) -> None:
     cluster.replication_factor = 1
@@ -113,6 +114,7 @@ async def test_rule_2_write_counts_the_nodes_that_are_filling(cluster: ShardedCl
                 await cluster[1].put(key, b"value")
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_rule_3_read_leaves_out_at_most_one_of_the_complete_nodes(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -144,6 +146,7 @@ async def test_rule_4_failed_write_that_was_read_once_is_read_from_then_on(
     assert await cluster[2].get(KEY) is None
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_rule_5_wiped_node_does_not_fill_from_less_than_a_read_quorum(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -170,6 +173,7 @@ async def test_rule_5_wiped_node_does_not_fill_from_less_than_a_read_quorum(clus
 # --- joining ---
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_empty_node_is_not_ready_at_any_moment_before_it_has_its_rows(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -183,6 +187,7 @@ async def test_empty_node_is_not_ready_at_any_moment_before_it_has_its_rows(clus
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_normal_start_publishes_one_plain_reason_for_not_serving(cluster: ShardedCluster) -> None:
     with patch.object(AsyncGossiper, "set_health", autospec=True, side_effect=AsyncGossiper.set_health) as set_health:
@@ -200,6 +205,7 @@ async def test_node_leaves_the_health_that_its_application_has_set(cluster: Shar
     assert "maintenance" in cluster[1].gossiper.not_ready_reason()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_row_from_before_a_purge_can_be_read_while_a_newcomer_fills(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -214,6 +220,7 @@ async def test_row_from_before_a_purge_can_be_read_while_a_newcomer_fills(cluste
             assert sorted([row.key async for row in cluster[1].scan()]) == sorted(KEYS[1::2])
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_blocked_handoff_names_its_cause_on_both_nodes(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -252,6 +259,7 @@ async def test_cluster_without_rows_joins_the_other_one_even_if_it_is_older(clus
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_later_of_two_clusters_with_rows_stops(cluster: ShardedCluster) -> None:
     await found_two_clusters(cluster)
@@ -278,6 +286,7 @@ async def test_new_nodes_wait_briefly_for_a_seed_before_they_found_a_cluster(clu
 # --- slow replicas ---
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_replicas_that_hang_delay_only_the_keys_that_have_no_quorum(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)
@@ -339,6 +348,7 @@ async def test_replica_catches_up_by_itself_unless_scheduled_repairs_are_off(
 # --- backups ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restored", ["store", "directory"])
 @in_cluster
 async def test_backup_that_lacks_one_write_is_not_read(cluster: ShardedCluster, restored: str) -> None:
@@ -456,6 +466,7 @@ async def test_requests_keep_working_while_the_factor_changes(cluster: ShardedCl
         cluster.assert_rows_are_on_exactly_their_owners(factor)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_lower_factor_loses_no_write_that_the_remaining_replica_had_missed(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -490,6 +501,7 @@ async def test_forced_decommission_keeps_a_majority_of_the_factor(cluster: Shard
         await cluster[2].decommission(force=True)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_node_with_another_factor_is_rejected_and_leaves_no_trace(cluster: ShardedCluster) -> None:
     cluster.replication_factor = 2
@@ -508,6 +520,7 @@ async def test_node_with_another_factor_is_rejected_and_leaves_no_trace(cluster:
     cluster.assert_rows_are_on_exactly_their_owners(2)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_new_nodes_that_disagree_about_the_factor_create_no_cluster(cluster: ShardedCluster) -> None:
     cluster.replication_factor = 30
@@ -565,6 +578,7 @@ async def test_invalid_write_has_no_effect(cluster: ShardedCluster, changes: Any
     assert cluster.stores[1].row_count == 0
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_malformed_request_of_a_peer_is_rejected_in_full(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)

@@ -82,6 +82,7 @@ async def test_node_that_is_too_full_to_leave_is_removed_as_advised(cluster: Sha
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_decommission_that_cannot_be_saved_names_the_way_out(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)
@@ -104,6 +105,7 @@ async def test_full_node_that_stays_is_named_until_it_has_room(
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_decommission_names_the_full_node_that_it_cannot_count(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)

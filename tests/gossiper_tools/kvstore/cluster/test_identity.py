@@ -86,6 +86,7 @@ async def test_either_the_original_or_a_peer_reveals_a_copy(
     await assert_are_the_members(nodes, 1, 2, 3)
 
 
+@pytest.mark.slow
 @on_machines
 async def test_original_can_restart_while_a_copy_is_starting(nodes: Machines) -> None:
     await create_cluster(nodes)
@@ -192,6 +193,7 @@ async def test_running_member_is_not_replaced(nodes: Machines, obstacle: str) ->
     await assert_are_the_members(nodes, 1, 2, 3)
 
 
+@pytest.mark.slow
 @on_machines
 async def test_unknown_member_is_not_replaced(nodes: Machines) -> None:
     await nodes.found()
@@ -236,6 +238,7 @@ async def test_decommissioned_node_needs_rejoin_even_if_it_is_alone(nodes: Machi
         await nodes.start(1)
 
 
+@pytest.mark.slow
 @on_machines
 async def test_replacement_that_is_stopped_while_it_starts_replaces_nobody(nodes: Machines) -> None:
     await create_cluster(nodes)
@@ -251,6 +254,7 @@ async def test_replacement_that_is_stopped_while_it_starts_replaces_nobody(nodes
     assert nodes[1].roster.endpoints == endpoints
 
 
+@pytest.mark.slow
 @on_machines
 async def test_removed_node_that_starts_alone_stops_when_a_peer_returns(nodes: Machines) -> None:
     await create_cluster(nodes)
@@ -264,6 +268,7 @@ async def test_removed_node_that_starts_alone_stops_when_a_peer_returns(nodes: M
     await assert_are_the_members(nodes, 1, 2)
 
 
+@pytest.mark.slow
 @on_machines
 async def test_healthy_start_and_restart_log_no_warning(nodes: Machines, caplog: pytest.LogCaptureFixture) -> None:
     await create_cluster(nodes)

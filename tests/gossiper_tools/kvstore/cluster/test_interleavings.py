@@ -92,6 +92,7 @@ def intercept_last_exchanges(
 # --- releasing a partition ---
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_partition_is_not_dropped_while_a_repair_session_is_open_on_it(cluster: ShardedCluster) -> None:
     key = await start_pair(cluster)
@@ -107,6 +108,7 @@ async def test_partition_is_not_dropped_while_a_repair_session_is_open_on_it(clu
     assert await cluster[1].read([key]) == [cluster.truth[key]]
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_no_repair_session_opens_on_a_partition_whose_release_is_being_saved(cluster: ShardedCluster) -> None:
     key = await start_pair(cluster)
@@ -117,6 +119,7 @@ async def test_no_repair_session_opens_on_a_partition_whose_release_is_being_sav
     await decommission
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_partition_is_kept_if_its_owner_loses_its_store_just_after_the_repair(cluster: ShardedCluster) -> None:
     key = await start_pair(cluster)
@@ -130,6 +133,7 @@ async def test_partition_is_kept_if_its_owner_loses_its_store_just_after_the_rep
     decommission.cancel()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_repair_does_not_count_if_the_store_turns_out_to_be_a_backup_meanwhile(cluster: ShardedCluster) -> None:
     key = await start_pair(cluster)
@@ -178,6 +182,7 @@ async def test_partition_is_not_served_if_its_only_source_is_removed_as_the_repa
 
 
 # The fence of a partition that is not held would otherwise follow the clock.
+@pytest.mark.slow
 @patch.object(WatermarkStore, "renew", lambda *_: None)
 @in_cluster
 async def test_partition_that_is_recreated_during_its_enrollment_inherits_no_write_fence(
@@ -251,6 +256,7 @@ async def test_cleanup_does_not_drop_a_write_to_a_partition_that_is_recreated_me
     assert await node.read([key]) == [cluster.truth[key]]
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_store_never_accepts_a_write_that_its_saved_roster_forbids(cluster: ShardedCluster) -> None:
     """A write may arrive, and the node may crash, between any two steps of saving the roster."""
@@ -276,6 +282,7 @@ async def test_store_never_accepts_a_write_that_its_saved_roster_forbids(cluster
 # --- reads and writes ---
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_slow_scan_of_a_partition_that_is_dropped_meanwhile_is_repeated(cluster: ShardedCluster) -> None:
     cluster.request_timeout_seconds = 600
@@ -291,6 +298,7 @@ async def test_slow_scan_of_a_partition_that_is_dropped_meanwhile_is_repeated(cl
     assert sorted(await scan) == sorted(cluster.truth)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_write_whose_coordinator_leaves_meanwhile_refers_to_another_node(cluster: ShardedCluster) -> None:
     cluster.request_timeout_seconds = 600
@@ -306,6 +314,7 @@ async def test_write_whose_coordinator_leaves_meanwhile_refers_to_another_node(c
         await write
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_write_that_commits_after_a_newcomer_has_filled_is_sent_to_it_too(cluster: ShardedCluster) -> None:
     cluster.request_timeout_seconds = 600
@@ -326,6 +335,7 @@ async def test_write_that_commits_after_a_newcomer_has_filled_is_sent_to_it_too(
 # --- decommissioning and stopping ---
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_decommission_cannot_be_cancelled_once_the_node_is_leaving_gossip(cluster: ShardedCluster) -> None:
     await start_pair(cluster)
@@ -343,6 +353,7 @@ async def test_decommission_cannot_be_cancelled_once_the_node_is_leaving_gossip(
         await cancellations[0]
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_no_partition_is_recreated_on_a_node_that_is_leaving_gossip(cluster: ShardedCluster) -> None:
     cluster.replication_factor = 1
@@ -365,6 +376,7 @@ async def test_no_partition_is_recreated_on_a_node_that_is_leaving_gossip(cluste
         await recreations[0]
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_node_does_not_leave_until_a_peer_has_saved_that_it_holds_nothing(cluster: ShardedCluster) -> None:
     """The peer ignores the entry, because it has just learned of a later one, from before a restore."""
@@ -383,6 +395,7 @@ async def test_node_does_not_leave_until_a_peer_has_saved_that_it_holds_nothing(
     await decommission
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_node_does_not_leave_if_a_cancellation_is_saved_during_its_last_exchange(cluster: ShardedCluster) -> None:
     def reject(_request: pb.ExchangeRosterRequest) -> None:
@@ -418,6 +431,7 @@ async def test_decommission_whose_caller_gives_up_still_checks_that_enough_nodes
     assert not cluster[2].roster.members[cluster.host_id(2)].is_leaving
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_stop_waits_for_a_roster_change_although_every_caller_has_given_up(cluster: ShardedCluster) -> None:
     await start_pair(cluster)

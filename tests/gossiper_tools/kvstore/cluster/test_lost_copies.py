@@ -159,6 +159,7 @@ async def test_new_node_at_the_address_of_a_member_takes_over_exactly_its_partit
     assert [row and row.value for row in await nodes[1].read(keys)] == [VALUE] * len(keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("crashed", "keyword"), [((1, 2), "majority"), ((1, 2, 3), "never")])
 @on_machines
 async def test_replacement_never_starts_a_cluster(nodes: Machines, crashed: tuple[int, ...], keyword: str) -> None:
@@ -184,6 +185,7 @@ async def test_replacement_may_restart_alone_only_with_the_same_setting(nodes: M
         await nodes.start(4, replace=nodes.machine(1).host_id)
 
 
+@pytest.mark.slow
 @on_machines
 async def test_node_with_an_empty_disk_can_replace_itself(nodes: Machines) -> None:
     await nodes.found()
@@ -422,6 +424,7 @@ async def test_backup_from_just_before_a_crash_is_recognized(nodes: Machines, pa
     await assert_recovers(nodes, 1, 2, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["crash", "shutdown"])
 @on_machines
 async def test_backup_of_a_whole_directory_is_recognized_by_the_peers(nodes: Machines, ending: str) -> None:
@@ -440,6 +443,7 @@ async def test_backup_of_a_whole_directory_is_recognized_by_the_peers(nodes: Mac
     assert await is_incomplete(nodes, 2)
 
 
+@pytest.mark.slow
 @on_machines
 async def test_backup_from_before_a_repair_is_recognized(nodes: Machines) -> None:
     await nodes.found()
@@ -474,6 +478,7 @@ async def test_cluster_that_is_restored_as_a_whole_waits_for_an_operator(nodes: 
     await assert_recovers(nodes, *nodes.running)
 
 
+@pytest.mark.slow
 @on_machines
 async def test_start_that_fails_on_a_full_disk_does_not_make_the_store_look_like_a_backup(nodes: Machines) -> None:
     await nodes.found()

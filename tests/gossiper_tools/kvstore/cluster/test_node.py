@@ -23,6 +23,7 @@ from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE
 from gossiper_tools.kvstore.errors import ClusterError
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_cluster_is_created_when_a_majority_of_the_factor_has_joined(cluster: ShardedCluster) -> None:
     await cluster.start(1)
@@ -132,6 +133,7 @@ async def test_growing_from_three_to_six_and_back_keeps_every_row(cluster: Shard
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_node_neither_stores_nor_serves_a_partition_that_it_does_not_hold(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)
@@ -144,6 +146,7 @@ async def test_node_neither_stores_nor_serves_a_partition_that_it_does_not_hold(
     assert node.store.apply([Row(key, cluster.truth[key].version + 1, b"value")]) == 0
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_dead_member_keeps_its_partitions_until_it_is_removed(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4, forget_seconds=20)
@@ -234,6 +237,7 @@ async def test_replacement_takes_over_exactly_the_partitions_of_the_dead_node(cl
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_node_that_lost_its_store_serves_no_reads_until_it_is_filled(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -271,6 +275,7 @@ async def test_backup_that_is_restored_just_before_a_purge_catches_up(cluster: S
     await cluster.wait_until(lambda: cluster.stores[3].tombstone_count == len(KEYS))
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_stale_backup_does_not_count_as_a_copy(cluster: ShardedCluster) -> None:
     await restore_after_repairs(cluster, 2)
@@ -449,6 +454,7 @@ async def test_node_announces_its_store_in_its_first_message(cluster: ShardedClu
         cluster[1].gossiper.add_metadata({"late": "value"})
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_full_metadata_does_not_keep_a_node_from_announcing_its_roster(cluster: ShardedCluster) -> None:
     cluster.replication_factor = 2
@@ -538,6 +544,7 @@ async def start_three_sites(cluster: ShardedCluster) -> None:
         await cluster.start(number, datacenter=f"dc{number % 3}", rack=f"rack{number % 2}")
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_rows_placed_without_regard_to_data_centers_move_and_survive_the_loss_of_one(
     cluster: ShardedCluster,

@@ -97,6 +97,7 @@ async def test_requests_fail_immediately_without_enough_live_replicas(nodes: Mac
     assert await nodes.get(1, KEY, local=True) == VALUE
 
 
+@pytest.mark.slow
 @on_machines
 async def test_node_with_a_full_disk_coordinates_and_serves_reads_but_is_not_ready(nodes: Machines) -> None:
     await nodes.found()
@@ -112,6 +113,7 @@ async def test_node_with_a_full_disk_coordinates_and_serves_reads_but_is_not_rea
     assert dict(nodes[1].gossiper.metrics.snapshot())["kvstore_commit_failures_total"] >= 2
 
 
+@pytest.mark.slow
 @on_machines
 async def test_node_is_ready_again_once_its_disk_works_even_if_no_client_writes(nodes: Machines) -> None:
     await nodes.found()
@@ -150,6 +152,7 @@ async def test_read_fails_if_its_result_cannot_be_written_to_a_majority(nodes: M
         await nodes[1].get(KEY)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("row_count", "value_bytes"), [(3_000, 1), (30, VALUE_BYTES_MAX)], ids=["many", "large"])
 @on_machines
 async def test_scan_and_read_merge_replicas_that_exceed_a_message(
