@@ -1,13 +1,20 @@
-"""Compares what the code writes with the samples in ``tests/data/formats``."""
+"""Compares what the code reads and writes with the frozen samples in ``tests/data/formats``."""
 
 from __future__ import annotations
 
+import difflib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from pages import ROOT
 
 from antientropy import Row
+
+SAMPLES = ROOT / "tests" / "data" / "formats"
+ADVICE = (
+    "A released format must not change, or a rolling upgrade or a rollback breaks. Put new data in a new protobuf "
+    "field, gossip key or file. See 'Stay compatible with the last release' in CONTRIBUTING.md."
+)
 
 A, B = "127.0.0.1:7000", "127.0.0.2:7000"
 HOST_A, HOST_B = "6f9619ff-8b86-4d01-b42d-00cf4fc964ff", "0b5e1c52-7d0a-4c3e-9f41-2a6d8e7b3c10"
@@ -26,20 +33,19 @@ ROWS = sorted(
 
 @contextmanager
 def check_text(name: str, written: str) -> Iterator[str]:
-    """Provide the sample ``name`` to a block that reads it, and then check that it equals ``written``."""
-    path, draft = (ROOT / directory / f"{name}.txt" for directory in ("tests/data/formats", "build/formats"))
-    text = written.removesuffix("\n")
+    """Provide the sample ``name`` to a block that reads it, and then check that it equals ``written``.
+
+    The block shows that an upgrade works, and the comparison shows that a rollback does.
+    """
+    path, text = SAMPLES / f"{name}.txt", written.removesuffix("\n")
+    assert path.exists(), f"if this is a new format, create {path} with this content:\n{text}"
+    sample = path.read_text("utf-8").removesuffix("\n")
     try:
-        sample = path.read_text("utf-8").removesuffix("\n")
         yield sample
-        assert text == sample, "the code no longer writes the sample"
+        changes = difflib.unified_diff(sample.splitlines(), text.splitlines(), path.name, "written now", lineterm="")
+        assert text == sample, "\n".join(["the code no longer writes the sample:", *changes])
     except Exception as error:
-        draft.parent.mkdir(parents=True, exist_ok=True)
-        draft.write_text(f"{text}\n", "utf-8")
-        error.add_note(
-            f"The format {name} has changed. If that is intended, record in CHANGELOG.md what it means for an upgrade, "
-            f"and copy {draft} to {path}."
-        )
+        error.add_note(ADVICE)
         raise
 
 

@@ -1,6 +1,6 @@
 """Tests that the wire format of protocol version 3 does not change, and that ranges of versions are negotiated.
 
-Once a version has been released, its recording must not be edited. A new version adds its own file.
+Once a version has been released, its recording must not be edited.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final, get_args
 
 import pytest
+from format_samples import ADVICE
 
 from gossiper.core.model import messages as m
 from gossiper.errors import PeerProtocolError
@@ -22,7 +23,6 @@ OLD_REQUESTS: Final = DATA / "gossip_protocol_2_requests.txt"
 A, B, C = "127.0.0.1:7000", "127.0.0.2:7000", "[::1]:7000"
 GENERATION: Final = 1_700_000_000
 AS_OF_MS: Final = 1_700_000_009_500
-ADVICE: Final = "the wire format has changed; add a protocol version, and record it in CHANGELOG.md"
 
 
 SENDER = m.Sender("shop", 3, A, GENERATION, version_min=3, version_max=3)

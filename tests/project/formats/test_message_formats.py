@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib import import_module
 from typing import Any
 
 import numpy as np
 import pytest
-from format_samples import GENERATION, HOST_A, ROWS, VERSION, A, B, check_bytes, check_text, check_values
+from format_samples import ADVICE, GENERATION, HOST_A, ROWS, SAMPLES, VERSION, A, B, check_bytes, check_values
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
 from pages import ROOT
 from replicated_dicts import Store, in_cluster
@@ -51,7 +51,19 @@ def describe_types(prefix: str, scope: FileDescriptorProto | DescriptorProto) ->
         yield from describe_types(f"{prefix}.{message.name}", message)
 
 
-def test_protobuf_schemas() -> None:
+def parse_schemas(lines: Iterable[str]) -> set[tuple[str, str]]:
+    """Return each field, method and enum value, paired with the line that opens its type."""
+    entries, heading = set(), ""
+    for line in lines:
+        if line.startswith(" "):
+            entries.add((heading, line))
+        else:
+            heading = line
+    return entries
+
+
+def test_protobuf_schemas_only_grow() -> None:
+    """Each release has a file with its additions, so that they are frozen along with it."""
     lines = []
     for source in sorted((ROOT / "proto").rglob("*.proto")):
         module = import_module(".".join(source.relative_to(ROOT / "proto").with_suffix("").parts) + "_pb2")
@@ -62,8 +74,15 @@ def test_protobuf_schemas() -> None:
                 request = "stream " * method.client_streaming + method.input_type
                 lines.append(f"  {method.name}: {request} -> {'stream ' * method.server_streaming}{method.output_type}")
         lines += describe_types(file.package, file)
-    with check_text("protobuf_schemas", "\n".join(lines)) as sample:
-        assert lines == sample.splitlines()
+    current = parse_schemas(lines)
+    samples = [parse_schemas(path.read_text().splitlines()) for path in SAMPLES.glob("protobuf_schemas*.txt")]
+    for sample in samples:
+        assert sample - current == set(), ADVICE
+        enums = {heading for heading, _ in sample if heading.startswith("enum ")}
+        new_values = [line for heading, line in current - sample if heading in enums]
+        assert new_values == [], f"The last release rejects an unknown enum value. {ADVICE}"
+    additions = "".join(f"\n{heading}\n{line}" for heading, line in sorted(current.difference(*samples)))
+    assert not additions, f"add these lines to {SAMPLES}/protobuf_schemas_<next version>.txt:{additions}"
 
 
 def test_packed_fields_of_repair() -> None:
@@ -159,7 +178,7 @@ def test_structured_gossip_values() -> None:
         failed_at=40,
     )
     written = {
-        "keys": ",".join(sorted(states.ApplicationState)),
+        "keys": ",".join(sorted(states.ApplicationState)),  # A later key needs a sample of its own: omit it here.
         "statuses": ",".join(sorted(states.Status)),
         "outcomes": ",".join(f"{outcome.name}={outcome.value}" for outcome in Outcome),
         "STATUS.left": states.format_left_status(GENERATION),
