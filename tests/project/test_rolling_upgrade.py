@@ -1,0 +1,322 @@
+"""Moves three real processes from the last release to the checkout, one at a time, and back.
+
+The tests follow docs/upgrading.md, with the default timeouts. The output of a failed test shows the step and the logs.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+import subprocess
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Final, TypeVar
+from xmlrpc.client import ServerProxy
+
+import pytest
+from format_samples import ADVICE
+from pages import ROOT
+from releases import extract_last_release
+
+from gossiper_tools.kvstore import Consistency, KeyValueClient, KvStoreError, Mutation
+from gossiper_tools.kvstore.devcluster.children import Child, reserve_port, wait_until
+from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+NAMES: Final = ("node1", "node2", "node3")
+WAIT_SECONDS_MAX: Final = 90
+WRITE_INTERVAL_SECONDS: Final = 0.02
+#: Matches the log line of a conviction, of a file that was discarded, or of an exception.
+PROBLEM_PATTERN: Final = re.compile(r"dead endpoint=(?!.*reason=shutdown)|corrupt|damaged|cannot be read|Traceback")
+
+N = TypeVar("N", bound=Child)
+
+
+@dataclass(frozen=True)
+class Release:
+    """A version of the packages, which runs with the dependencies of the checkout."""
+
+    name: str
+    directory: Path
+
+    @property
+    def prefix(self) -> list[str]:
+        """The arguments that make a Python command import this release, and not the working directory."""
+        return ["env", "PYTHONSAFEPATH=1", f"PYTHONPATH={self.directory}:{ROOT / 'tests' / 'support'}"]
+
+    def run_python(self, *arguments: str) -> str:
+        command = [*self.prefix, sys.executable, *arguments]
+        result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_SECONDS_MAX)
+        assert result.returncode == 0, f"{arguments} failed with {self.name}:\n{result.stdout}{result.stderr}"
+        return result.stdout
+
+    def run_nodetool(self, node: LocalNode | AppNode, command: str) -> Any:
+        """Run a command, which must succeed, and return its JSON output."""
+        arguments = ["-p", node.port, *command.split(), "--output", "json"]
+        return json.loads(self.run_python("-m", "gossiper_tools.nodetool", *arguments))
+
+
+NEW: Final = Release("the checkout", ROOT)
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> Release:
+    release = Release("the last release", tmp_path_factory.mktemp("release"))
+    extract_last_release(release.directory)
+    # Otherwise the checkout would be tested against itself.
+    assert release.run_python("-c", "import gossiper; print(gossiper.__file__)").startswith(str(release.directory))
+    return release
+
+
+@pytest.fixture
+def exit_stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+def plan_steps(nodes: Sequence[N], old: Release) -> Iterator[tuple[N, Release]]:
+    """Yield each node with the release that it moves to, first for the upgrade and then for the rollback."""
+    for release, node in itertools.product((NEW, old), nodes):
+        print(f"{node.name} moves to {release.name}")  # noqa: T201 - shown only when the test fails
+        yield node, release
+
+
+def pair_nodetools(nodes: Sequence[N], old: Release) -> list[tuple[Release, N]]:
+    """Return each release's nodetool with the first and the last node, which differ whenever the cluster is mixed."""
+    return list(itertools.product((old, NEW), (nodes[0], nodes[-1])))
+
+
+def print_log(node: Child) -> None:
+    print(f"--- log of {node.name}\n{node.log_path.read_text()}")  # noqa: T201 - shown only when the test fails
+
+
+def check_logs(nodes: Sequence[Child]) -> None:
+    lines = [line for node in nodes for line in node.log_path.read_text().splitlines()]
+    assert any("dead endpoint=" in line for line in lines), "a stop was not logged, so the pattern is out of date"
+    assert list(filter(PROBLEM_PATTERN.search, lines)) == []
+
+
+def read_host_ids(release: Release, node: LocalNode | AppNode) -> dict[str, str]:
+    """Wait until ``node`` considers all members up, and return their host IDs by endpoint."""
+    members = release.run_nodetool(node, f"status --wait-alive {len(NAMES)}")["nodes"]
+    return {member["endpoint"]: member["host_id"] for member in members}
+
+
+# -- an application with embedded members ----------------------------------------------------------------------------
+
+
+class AppNode(Child):
+    """A process of ``tests/support/upgraded_app.py``."""
+
+    def __init__(self, directory: Path, port: int, seed_ports: Sequence[int]) -> None:
+        super().__init__(directory)
+        self.port = str(port)
+        self._endpoints = [f"127.0.0.1:{number}" for number in (port, *seed_ports)]
+
+    def start(self, release: Release) -> None:
+        self.prefix = release.prefix
+        self.spawn(["upgraded_app", str(self.directory), *self._endpoints])
+
+    def call(self, method: str, *arguments: object) -> Any:
+        with ServerProxy(f"http://127.0.0.1:{self.ready['port']}") as proxy:
+            return getattr(proxy, method)(*arguments)
+
+
+class AppCluster:
+    """The nodes of the application, and the data that each of them must have."""
+
+    def __init__(self, nodes: Sequence[AppNode]) -> None:
+        self._nodes = nodes
+        self._expected: dict[str, dict[str, str]] = {"map": {}, "durable": {}, "volatile": {}}
+        self._keys = (f"key{number}" for number in itertools.count())
+
+    def wait_until_serving(self) -> None:
+        def is_complete(node: AppNode) -> bool:
+            return node.is_ready() and node.call("count_serving") == len(NAMES)
+
+        wait_until(lambda: all(map(is_complete, self._nodes)), "not all members are serving", WAIT_SECONDS_MAX)
+
+    def check_data(self) -> None:
+        for node in self._nodes:
+            assert node.call("read") == self._expected, node.name
+
+    def check_pushes(self) -> None:
+        for node in self._nodes:
+            key = next(self._keys)
+            node.call("write", key, node.name)
+            for rows in self._expected.values():
+                rows[key] = node.name
+        wait_until(
+            lambda: all(node.call("read") == self._expected for node in self._nodes),
+            "a write has not reached all members",
+            WAIT_SECONDS_MAX,
+        )
+
+    def check_repair(self, release: Release, coordinator: AppNode) -> None:
+        """Check that a repair moves rows in every direction."""
+        for node in self._nodes:
+            key = next(self._keys)
+            node.call("write_without_push", key, node.name)
+            self._expected["durable"][key] = node.name
+        release.run_nodetool(coordinator, "repair durable")
+        self.check_data()
+
+    def check_map_keys(self, release: Release, node: AppNode) -> None:
+        assert set(release.run_nodetool(node, "maps settings")["keys"]) == self._expected["map"].keys()
+
+    def check_owners(self) -> None:
+        first, *others = (node.call("find_owners", list(self._expected["durable"])) for node in self._nodes)
+        assert others == [first, first]
+
+
+def wait_for_jobs(release: Release, node: AppNode, since: float) -> None:
+    """Wait until ``node`` knows the leader of every job, and a run that has started after ``since``."""
+
+    def list_running_roles() -> set[str]:
+        jobs = release.run_nodetool(node, "jobs")["jobs"]
+        return {job["role"] for job in jobs if job["leader"] and parse_time(job["started_time"]) > since}
+
+    wait_until(lambda: list_running_roles() == {"shared", *NAMES}, f"{node.name} misses a job's runs", WAIT_SECONDS_MAX)
+
+
+def parse_time(text: str | None) -> float:
+    return datetime.fromisoformat(text).timestamp() if text else 0.0
+
+
+def test_application_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
+    ports = [exit_stack.enter_context(reserve_port()) for _ in NAMES]
+    nodes = [AppNode(tmp_path / name, port, ports) for name, port in zip(NAMES, ports, strict=True)]
+    for node in nodes:
+        node.start(old)
+        exit_stack.callback(print_log, node)
+        exit_stack.callback(node.kill)
+    cluster = AppCluster(nodes)
+    cluster.wait_until_serving()
+    cluster.check_pushes()
+    host_ids = read_host_ids(old, nodes[0])
+
+    for node, release in plan_steps(nodes, old):
+        node.send_command("stop")
+        assert node.wait(WAIT_SECONDS_MAX) == 0
+        restarted_at = time.time()
+        node.start(release)
+        cluster.wait_until_serving()
+
+        cluster.check_pushes()
+        cluster.check_owners()
+        for tool_release, target in pair_nodetools(nodes, old):
+            assert read_host_ids(tool_release, target) == host_ids
+            cluster.check_repair(tool_release, target)
+            cluster.check_map_keys(tool_release, target)
+            wait_for_jobs(tool_release, target, restarted_at)
+        periods = (tmp_path / "periods").read_text().split()
+        assert len(periods) == len(set(periods)), "the shared job has run twice in one period"
+        check_logs(nodes)
+
+
+# -- kvstore ---------------------------------------------------------------------------------------------------------
+
+
+def write_with_failover(clients: Sequence[KeyValueClient], mutation: Mutation) -> None:
+    errors = []
+    for client in clients:
+        try:
+            client.write([mutation])
+        except KvStoreError as error:
+            errors.append(error)
+        else:
+            return
+    raise ExceptionGroup("no node has accepted a write", errors)
+
+
+@contextmanager
+def keep_writing(nodes: Sequence[LocalNode]) -> Iterator[dict[bytes, bytes | None]]:
+    """Write through each node in turn, in a thread. Yield the acknowledged values, in which None is a deletion."""
+    acknowledged: dict[bytes, bytes | None] = {}
+    is_stopping = threading.Event()
+
+    def write(clients: deque[KeyValueClient]) -> None:
+        while not is_stopping.wait(WRITE_INTERVAL_SECONDS):
+            number = len(acknowledged)
+            key, final_value = b"key%d" % number, (b"value%d" % number if number % 5 else None)
+            for value in b"draft", final_value:
+                clients.rotate()
+                write_with_failover(clients, Mutation(key, value or b"", deleted=value is None))
+            acknowledged[key] = final_value
+
+    with ExitStack() as stack, ThreadPoolExecutor(1) as executor:
+        writer = executor.submit(write, deque(stack.enter_context(node.client()) for node in nodes))
+        try:
+            yield acknowledged
+        finally:
+            is_stopping.set()
+            writer.result()
+
+
+def wait_for_more_writes(acknowledged: dict[bytes, bytes | None]) -> None:
+    count = len(acknowledged) + 10
+    wait_until(lambda: len(acknowledged) >= count, "the client cannot write", WAIT_SECONDS_MAX)
+
+
+def check_local_rows(node: LocalNode, expected: dict[bytes, bytes | None]) -> None:
+    with node.client() as client:
+        stored = {row.key: row.value for row in client.scan(consistency=Consistency.LOCAL)}
+    assert {key: stored.get(key) for key in expected} == expected, node.name
+
+
+def read_repair_ids(release: Release, node: LocalNode) -> set[str]:
+    return {
+        repair["repair_id"] for repair in release.run_nodetool(node, "repair_admin history --limit 1000")["repairs"]
+    }
+
+
+def test_kvstore_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
+    nodes = [LocalNode(tmp_path / name) for name in NAMES]
+    for node in nodes:
+        node.prefix = old.prefix
+        exit_stack.callback(print_log, node)
+        exit_stack.callback(node.close)
+    start_cluster(nodes)
+    host_ids = read_host_ids(old, nodes[0])
+
+    with keep_writing(nodes) as acknowledged:
+        for node, release in plan_steps(nodes, old):
+            repair_ids = read_repair_ids(release, node)
+            release.run_nodetool(node, "drain")
+            assert node.stop() == 0
+            wait_for_more_writes(acknowledged)
+            node.prefix = release.prefix
+            node.start()
+            wait_for_more_writes(acknowledged)
+
+            assert read_repair_ids(release, node) >= repair_ids
+            for tool_release, target in pair_nodetools(nodes, old):
+                assert read_host_ids(tool_release, target) == host_ids
+                expected = acknowledged.copy()
+                tool_release.run_nodetool(target, "repair")
+                for replica in nodes:
+                    check_local_rows(replica, expected)
+            check_logs(nodes)
+
+
+# -- the format samples ----------------------------------------------------------------------------------------------
+
+
+def test_samples_of_the_last_release_are_unchanged(old: Release) -> None:
+    """Otherwise a test in ``formats`` could be silenced by overwriting its sample."""
+    for pattern in "formats/*", "gossip_protocol_*":
+        paths = [path.relative_to(old.directory) for path in old.directory.glob(f"tests/data/{pattern}")]
+        assert paths
+        assert [path for path in paths if (ROOT / path).read_bytes() != (old.directory / path).read_bytes()] == [], (
+            ADVICE
+        )
