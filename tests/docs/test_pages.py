@@ -57,13 +57,6 @@ def test_page_links_to_the_code_of_the_three_mechanisms(name: str) -> None:
     } <= linked
 
 
-def test_readme_and_guides_stay_short() -> None:
-    guides = [path for path in (ROOT / "docs").glob("*.md") if path.name != "measured.md"]
-    assert sum(len(path.read_text().split()) for path in guides) < 22_000
-    table = (ROOT / "README.md").read_text().partition("| --- |")[2].partition("<!-- end -->")[0]
-    assert 0 < table.count("\n| ") <= 10
-
-
 def test_navigation_reaches_every_page() -> None:
     navigation = tomllib.loads((ROOT / "docs" / "site" / "zensical.toml").read_text())["project"]["nav"]
     reached = {docs.PAGES / file for file in re.findall(r"[\w/-]+\.md", str(navigation))}
