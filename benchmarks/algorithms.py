@@ -103,12 +103,12 @@ def measure(pytest_arguments: list[str]) -> list[Json]:
     """Run this file with pytest-benchmark, and return the name, the size and the median CPU time of each case."""
     with tempfile.TemporaryDirectory(prefix="benchmark-") as directory:
         results = Path(directory) / "results.json"
-        command = [sys.executable, "-m", "pytest", __file__, "--benchmark-only", "-q", "-n", "0", "-p", "no:randomly"]
+        command = [sys.executable, "-m", "pytest", __file__, "--benchmark-only", "-q", "-p", "no:randomly"]
         command += ["--benchmark-timer=time.process_time", "--benchmark-columns=median,rounds"]
-        command += [f"--benchmark-json={results}", f"--timeout={TIMEOUT_SECONDS}", *pytest_arguments]
+        command += [f"--benchmark-json={results}", *pytest_arguments]
         # pytest-benchmark disables itself if it detects an xdist worker, as it would when called from the tests.
         environment = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_XDIST")}
-        subprocess.run(command, cwd=ROOT, check=True, stdout=sys.stderr, env=environment)
+        subprocess.run(command, cwd=ROOT, check=True, stdout=sys.stderr, env=environment, timeout=TIMEOUT_SECONDS)
         benchmarks = json.loads(results.read_text())["benchmarks"]
     return [
         {"case": benchmark["name"].removeprefix("test_"), "microseconds": benchmark["stats"]["median"] * 1e6}

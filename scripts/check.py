@@ -20,6 +20,7 @@ from scripts.programs import install_programs
 
 ROOT = Path(__file__).resolve().parent.parent
 FAST_TESTS = "not slow"
+SLOW_TESTS = "slow and not soak"
 PARALLEL_OPTIONS = ("-n", "4", "--dist", "loadfile", "--no-loadscope-reorder", "--benchmark-disable")
 """Twice as many workers as the smallest CI machine has cores, because many tests wait. Each file runs on one worker,
 so that expensive fixtures (the wheel, a cluster) are set up only once. A benchmark runs once, without timing."""
@@ -114,7 +115,7 @@ def main() -> int:
         return run_tests_and_static_checks(FAST_TESTS, FAST_CHECKS, options.arguments)
     if options.tests == "slow":
         install_programs()
-        return run_tests_and_static_checks("slow", SLOW_CHECKS, options.arguments)
+        return run_tests_and_static_checks(SLOW_TESTS, SLOW_CHECKS, options.arguments)
     return 0 if run_static_checks(FAST_CHECKS | SLOW_CHECKS) else 1
 
 

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Creates .venv and installs the package into it in editable mode. Usage: `sh scripts/setup.sh [GROUP]`.
-# GROUP is a dependency group of pyproject.toml, which is added to what .venv already has.
+# GROUP is `test` or a dependency group of pyproject.toml, and is added to what .venv already has.
 # It requires only Python >= 3.11 with venv. If .venv is already up to date, it installs nothing and uses no network.
 # Set PYTHON to choose the interpreter, as in `make test PYTHON=python3.14`. If .venv has another one, it is rebuilt.
 set -eu
@@ -74,7 +74,11 @@ if [ "$group" = runtime ]; then
 else
     echo "setup: installing the package, its dependencies and the group '$group' into .venv (first run only)"
     pip install "pip>=25.1" # The first version that supports --group.
-    pip install --editable . --group "$group"
+    case $group in
+        test) pip install --editable '.[test]' --group lint ;;
+        dev) pip install --editable '.[test]' --group dev ;;
+        *) pip install --editable . --group "$group" ;;
+    esac
 fi
 # The installation may have replaced the packages of groups that were installed for another pyproject.toml.
 for stamp in .venv/.installed-*; do

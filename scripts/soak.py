@@ -3,7 +3,8 @@
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
 sends 50 * N random messages to a node's listeners. It then simulates N / 10 schedules of faults, N gossip clusters,
 N clusters with a periodic job, N / 4 clusters with leaders, N / 4 shared maps, N / 4 sharded stores and N / 20
-overloaded clusters. It also checks that the memory use of real nodes stays constant over 50 * N requests.
+overloaded clusters. It also checks that the memory use of real nodes stays constant over 50 * N requests, and runs
+the tests with the marker ``soak``, which try every benchmark at a tiny size.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
 ``--first``. The exit status is 1 if anything was found, or if a test could not run.
@@ -45,6 +46,7 @@ def main() -> int:
     call_count = str(options.seeds * CALLS_PER_SEED)
     commands = [
         [*pytest, *property_test_files],
+        [sys.executable, "-m", "pytest", "-q", "-m", "soak"],
         [*pytest, "--timeout=0", "tests/peerkit/rpc/test_fuzz_listeners.py"],
         [sys.executable, "-m", "tests.simulation.schedules", "--first", str(options.first), "--seeds", schedule_count],
         [*simulation, "--count", str(options.seeds)],

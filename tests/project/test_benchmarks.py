@@ -1,4 +1,8 @@
-"""Runs the benchmarks at a tiny size and checks their results."""
+"""Runs the benchmarks at a tiny size and checks their results.
+
+A test that only shows that a benchmark works has the marker ``soak``. CI runs the others, which hold the library to a
+budget or cover ``make digests``.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +60,7 @@ def test_shared_map_catches_up_with_few_bytes() -> None:
     assert result["spread"]["median_ms"] > 0
 
 
+@pytest.mark.soak
 def test_calls_are_compared_with_bare_grpc() -> None:
     assert min(run_benchmark("calls", "--calls=5", "--repetitions=1")["ratios"].values()) > 0
 
@@ -65,16 +70,19 @@ def test_memory_of_a_replicator_does_not_grow_with_the_values() -> None:
     assert large - small < 20, "the large values have 50 MB in all"
 
 
+@pytest.mark.soak
 def test_filling_an_empty_replica_is_timed_alone() -> None:
     (cpu_seconds,) = run_benchmark("own_store", "--fill-rows=1000", "--only=fill")["figures"].values()
     assert cpu_seconds > 0
 
 
+@pytest.mark.soak
 def test_repairs_of_a_replicator_are_compared_with_a_bare_scan() -> None:
     result = run_benchmark("own_store", "--rows=2000", "--differences=10", "--runs=1", "--only=repairs")
     assert min(result["figures"].values()) > 0
 
 
+@pytest.mark.soak
 def test_pushed_rows_are_timed_and_all_arrive() -> None:
     result = run_benchmark("pushes", "--writes=3", "--rates=1000", "--seconds=0.2")
     assert min(result["delay_ms"], result["cost_ratio"]) > 0
@@ -82,6 +90,7 @@ def test_pushed_rows_are_timed_and_all_arrive() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+@pytest.mark.soak
 def test_scans_of_gunicorn_workers_are_counted() -> None:
     result = run_benchmark("store_scans", "--workers=2", "--replicas=2", "--writes=10", "--time-scale=0.1")
     # On a busy machine, a wrong conviction may add a repair.
@@ -89,6 +98,7 @@ def test_scans_of_gunicorn_workers_are_counted() -> None:
     assert (result["recycling_missing_rows"], result["cold_start_missing_rows"]) == (0, 0)
 
 
+@pytest.mark.soak
 def test_exchange_counts_every_round_trip_in_both_modes() -> None:
     cases = run_benchmark("exchange", "--endpoints=10", "--rounds=1", "--without-peers")["cases"]
     for mode in MODES:
@@ -200,6 +210,7 @@ def test_first_pushes_of_a_busy_key_do_not_count_as_steady_traffic() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+@pytest.mark.soak
 def test_ip_bytes_of_real_processes_grow_with_the_rate_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steady_changes, "WARM_UP_SECONDS", 5)
     monkeypatch.setattr(steady_changes, "MEASURED_SECONDS", 5)
@@ -209,6 +220,7 @@ def test_ip_bytes_of_real_processes_grow_with_the_rate_of_changes(monkeypatch: p
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+@pytest.mark.soak
 def test_footprint_of_a_member_is_compared_with_a_bare_server() -> None:
     result = run_benchmark("footprint", "--repetitions=1")
     assert result["cpu_ratio"] == result["member_cpu_seconds"] / result["server_cpu_seconds"] > 0
@@ -216,12 +228,14 @@ def test_footprint_of_a_member_is_compared_with_a_bare_server() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+@pytest.mark.soak
 def test_store_serves_the_load_generator(tmp_path: Path) -> None:
     with store.store_cluster(tmp_path) as cluster:
         results = store.measure([cluster], clients=2, key_count=1000, seconds=0.3)
     assert min(result["per_second"] for result in results) > 0
 
 
+@pytest.mark.soak
 def test_exchange_phi_and_tree_are_timed() -> None:
     cases = run_benchmark("algorithms", "-k", "equal or phi or build_tree")["cases"]
     assert [case["microseconds"] > 0 for case in cases] == [True] * 3
@@ -244,6 +258,7 @@ def test_equal_shards_are_repaired_without_reading_rows() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+@pytest.mark.soak
 def test_node_that_missed_writes_receives_its_share_of_them() -> None:
     (case,) = run_benchmark("missed_writes", "--nodes=4", "--rows=200", "--writes=50")["cases"]
     assert 0 < case["rows_missed"] == case["rows_streamed"] < 50
@@ -264,6 +279,7 @@ def test_no_node_owns_much_more_than_its_share() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+@pytest.mark.soak
 def test_empty_shard_replica_is_filled_and_restarted() -> None:
     result = run_benchmark("sharded_fill", "--rows", "2000")
     assert min(result["rows_per_second"], result["peak_mb"], result["restart_seconds"], result["put_ms"]) > 0
@@ -288,6 +304,7 @@ def test_survivors_detect_a_correlated_failure() -> None:
     assert convicted == 0
 
 
+@pytest.mark.soak
 def test_most_gossip_of_three_data_centers_crosses_the_wan() -> None:
     idle, changing = run_virtual(data_centers.measure_traffic(2)).values()
     assert 50 < idle["wan_percent"] < 100
@@ -303,6 +320,7 @@ def test_outage_of_a_data_center_spares_the_others(is_lost: bool) -> None:
     assert max(result["cluster_job_no_leader_seconds"], result["heal_seconds"]) < 30
 
 
+@pytest.mark.soak
 def test_only_gossiper_learns_a_recurring_pause() -> None:
     result = run_benchmark("detector_quality", "--hours=0.1", "--record-seconds=1", "--member-minutes=4")
     punctual, pausing = (list(trace["detectors"].values()) for trace in result["traces"][:2])
@@ -320,6 +338,7 @@ def test_crash_during_a_wrong_suspicion_is_detected_immediately() -> None:
     assert quality == {"mistakes": 1, "mistakes_per_hour": 360, "detection_seconds": (2 * 3 + 4 * 2 + 4 * 0) / 10}
 
 
+@pytest.mark.soak
 def test_cold_start_counts_requests_connections_and_heartbeats() -> None:
     result = run_benchmark("cold_start", "--nodes", "12", "--changes", "2", "--crashes", "1")
     assert 1 <= result["connections_mean"] <= result["requests_mean"] <= result["requests_max"]
@@ -336,6 +355,7 @@ def test_member_joins_a_large_table_and_keeps_exchanging() -> None:
 
 
 @pytest.mark.parametrize("has_secret", [False, True])
+@pytest.mark.soak
 def test_real_processes_distinguish_failed_from_blocked_members(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, has_secret: bool
 ) -> None:

@@ -35,7 +35,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 PACKAGES = ("gossiper", "antientropy", "gossiper_tools", "peerkit")
 #: OpenTelemetry needs a newer protobuf than our floor, so the extra "tracing" has an environment of its own.
-EXTRAS = tuple(name for name in PROJECT["optional-dependencies"] if name != "tracing")
+EXTRAS = tuple(name for name in PROJECT["optional-dependencies"] if name not in {"test", "tracing"})
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

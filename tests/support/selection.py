@@ -1,22 +1,39 @@
-"""A pytest plugin that selects the fast tests by default, and keeps them from importing the modules of slow tests."""
+"""A pytest plugin that checks the environment, and selects the fast tests by default."""
 
 from __future__ import annotations
 
 import re
+import tomllib
+from importlib import metadata
 from pathlib import Path
 from typing import Final
 
 import pytest
 
-from scripts.check import FAST_TESTS, PARALLEL_OPTIONS
+from scripts.check import FAST_TESTS, PARALLEL_OPTIONS, ROOT
 
 _SLOW_MODULE: Final = re.compile(rb"^pytestmark = .*\bpytest\.mark\.slow\b", re.MULTILINE)
 
 
+def _check_environment() -> None:
+    """Name the command that installs missing packages, before an import or an unknown option fails for lack of them."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    for requirement in project["name"], *project["optional-dependencies"]["test"]:
+        name = requirement.partition("==")[0]
+        if not any(metadata.distributions(name=name)):
+            raise pytest.UsageError(f"the tests need {name}; run this in {ROOT}: pip install -e '.[test]'")
+
+
 def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) -> None:
-    """Run the same tests as ``make test`` if no path is given. Options on the command line take precedence."""
-    if not early_config.known_args_namespace.file_or_dir:
-        args[:0] = ["-m", FAST_TESTS, *PARALLEL_OPTIONS]
+    """Select the tests of ``make test``, unless a file is named. Options on the command line take precedence."""
+    _check_environment()
+    options = early_config.known_args_namespace
+    if not all(Path(name).is_dir() for name in options.file_or_dir):
+        return
+    args[:0] = ["-m", FAST_TESTS]
+    needs_terminal = options.usepdb or options.trace or options.capture == "no"
+    if not needs_terminal and early_config.pluginmanager.has_plugin("xdist"):
+        args[:0] = PARALLEL_OPTIONS
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
