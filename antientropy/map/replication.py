@@ -48,6 +48,7 @@ from gossiper import (
     LifecycleError,
     NotRunningError,
     PublishError,
+    RemoteError,
     Status,
     UnknownHandlerError,
 )
@@ -237,6 +238,8 @@ class MapReplicator:
         except UnknownHandlerError:
             pass  # The member has not opened the map yet, or has closed it.
         except GossipError as error:
+            if isinstance(error, RemoteError) and error.type_name == NotRunningError.__name__:
+                return  # The member is closing the map.
             self._count("push_failures")
             self._warn(("push", peer), f"{peer} has missed a write, and must get it by repair: {error}")
         finally:

@@ -268,3 +268,16 @@ async def test_stop_waits_for_a_push_in_flight(world: World) -> None:
     await flags.set("queued", 1)
     await world.cluster.stop(world.member)
     assert len(peer.table.values) == 2
+
+
+@in_world
+async def test_push_to_a_map_that_is_stopping_is_not_reported(world: World) -> None:
+    def reject(*_: bytes) -> None:
+        raise NotRunningError("the map has stopped")
+
+    peer = await world.start_peer()
+    flags = await world.start_map()
+    peer.replies["push"] = reject
+    await flags.set("key", 1)
+    await asyncio.sleep(1)
+    assert ("push" in peer.calls, world.count_warnings()) == (True, 0)
