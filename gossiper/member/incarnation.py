@@ -157,4 +157,4 @@ class Incarnation:
             finally:
                 self._finish_stop()
                 self.thread_jobs.finish_callbacks()
-        self._loop.wait(flush_logs)
+                self._loop.wait(flush_logs)  # The threads of the callbacks may have logged since the last flush.

@@ -37,7 +37,9 @@ NAMES: Final = ("node1", "node2", "node3")
 WAIT_SECONDS_MAX: Final = 90
 WRITE_INTERVAL_SECONDS: Final = 0.02
 #: Matches the log line of a conviction, of a file that was discarded, or of an exception.
-PROBLEM_PATTERN: Final = re.compile(r"dead endpoint=(?!.*reason=shutdown)|corrupt|damaged|cannot be read|Traceback")
+PROBLEM_PATTERN: Final = re.compile(
+    r"dead endpoint=(?!.*reason=shutdown)|corrupt|damaged|cannot be read|cannot access|was deleted|Traceback"
+)
 
 N = TypeVar("N", bound=Child)
 
@@ -163,7 +165,7 @@ class AppCluster:
         )
 
     def check_repair(self, release: Release, coordinator: AppNode) -> None:
-        """Check that a repair moves rows in every direction."""
+        """Check that a repair streams rows in every direction."""
         for node in self._nodes:
             key = next(self._keys)
             node.call("write_without_push", key, node.name)
@@ -281,7 +283,8 @@ def read_repair_ids(release: Release, node: LocalNode) -> set[str]:
 
 
 def test_kvstore_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
-    nodes = [LocalNode(tmp_path / name) for name in NAMES]
+    # Without automatic repairs, the writes that a node has missed are left to the repair that the test runs.
+    nodes = [LocalNode(tmp_path / name, repair_period_seconds=0) for name in NAMES]
     for node in nodes:
         node.prefix = old.prefix
         exit_stack.callback(print_log, node)
@@ -300,6 +303,8 @@ def test_kvstore_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, exit_
             wait_for_more_writes(acknowledged)
 
             assert read_repair_ids(release, node) >= repair_ids
+            assert read_host_ids(release, node) == host_ids
+            assert release.run_nodetool(node, "repair")["rows_moved"] > 0
             for tool_release, target in pair_nodetools(nodes, old):
                 assert read_host_ids(tool_release, target) == host_ids
                 expected = acknowledged.copy()
@@ -313,7 +318,7 @@ def test_kvstore_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, exit_
 
 
 def test_samples_of_the_last_release_are_unchanged(old: Release) -> None:
-    """Otherwise a test in ``formats`` could be silenced by overwriting its sample."""
+    """A test in ``formats`` must not be silenced by overwriting its sample."""
     for pattern in "formats/*", "gossip_protocol_*":
         paths = [path.relative_to(old.directory) for path in old.directory.glob(f"tests/data/{pattern}")]
         assert paths

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from packaging.requirements import Requirement
 
 from scripts.check import FAST_TESTS, PARALLEL_OPTIONS, ROOT
 
@@ -19,7 +20,7 @@ def _check_environment() -> None:
     """Name the command that installs missing packages, before an import or an unknown option fails for lack of them."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     for requirement in project["name"], *project["optional-dependencies"]["test"]:
-        name = requirement.partition("==")[0]
+        name = Requirement(requirement).name
         if not any(metadata.distributions(name=name)):
             raise pytest.UsageError(f"the tests need {name}; run this in {ROOT}: pip install -e '.[test]'")
 
@@ -34,6 +35,11 @@ def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) 
     needs_terminal = options.usepdb or options.trace or options.capture == "no"
     if not needs_terminal and early_config.pluginmanager.has_plugin("xdist"):
         args[:0] = PARALLEL_OPTIONS
+
+
+def pytest_report_header(config: pytest.Config) -> list[str]:
+    """Say that the slow tests are omitted, because the summary does not count the modules that were ignored."""
+    return ["fast tests only: -m slow selects the others"] if config.getoption("markexpr") == FAST_TESTS else []
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -17,7 +17,7 @@ def check_hashes(name: str, computed: dict[str, str]) -> None:
 
 
 def test_checksums_of_the_endpoint_table() -> None:
-    """If they differed, every exchange between two releases would list all members."""
+    """With different checksums, every exchange between two releases would list all members."""
     computed = {}
     for mode in "monitors", "heartbeats":
         driver = StateDriver(failure_detection=mode)

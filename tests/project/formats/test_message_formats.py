@@ -170,6 +170,7 @@ def test_values_of_direct_calls() -> None:
 
 def test_structured_gossip_values() -> None:
     """JOB_RUNS has the format of the file of job records."""
+    released_keys = (SAMPLES / "gossip_values.txt").read_text().split()[1].split(",")  # New keys may be added.
     claims = {"mail": Claim(ballot=9, token=8, side_size=3, passed_token=7, has_job=1)}
     status = RepairStatus(
         attempt=Attempt(started_at=50, has_ended=False, failure_count=2),
@@ -178,7 +179,7 @@ def test_structured_gossip_values() -> None:
         failed_at=40,
     )
     written = {
-        "keys": ",".join(sorted(states.ApplicationState)),  # A later key needs a sample of its own: omit it here.
+        "keys": ",".join(sorted(key for key in states.ApplicationState if key in released_keys)),
         "statuses": ",".join(sorted(states.Status)),
         "outcomes": ",".join(f"{outcome.name}={outcome.value}" for outcome in Outcome),
         "STATUS.left": states.format_left_status(GENERATION),
