@@ -307,6 +307,7 @@ def test_broken_link_to_a_healthy_node_is_explained() -> None:
     assert "No reply" not in parse_rows(explain_endpoint(cluster))
 
 
+@pytest.mark.slow
 def test_unconfirmed_suspicion_is_explained_and_refuted_by_a_relay() -> None:
     cluster = make_settled_cluster()
     watcher = find_watcher(cluster)

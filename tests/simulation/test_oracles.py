@@ -57,6 +57,7 @@ def test_network_that_never_heals_is_detected(monkeypatch: pytest.MonkeyPatch) -
     assert_detected("core_not_alive", seconds=20)
 
 
+@pytest.mark.slow
 def test_write_without_a_quorum_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(View, "is_write_quorum", lambda _view, host_ids: bool(host_ids))
     assert_detected("not_durable", store=True, seconds=STORE_SECONDS)

@@ -242,6 +242,7 @@ def apply_difference(local: RowDigests, remote: RowDigests, diff: Difference) ->
     )
 
 
+@pytest.mark.slow
 @given(
     st.integers(0, 2**32),
     st.sampled_from([0.01, 0.2, 1.0]),

@@ -242,6 +242,7 @@ def test_pull_finishes_when_the_coordinator_has_all_rows() -> None:
     assert step.complete
 
 
+@pytest.mark.slow
 @settings(max_examples=scale_for_soak(60), deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(1, 4), st.sampled_from(RepairMode))
 def test_session_terminates_for_any_peer_replies(rng: random.Random, peers: int, mode: RepairMode) -> None:

@@ -108,6 +108,7 @@ def test_unknown_digests_never_cause_a_redundant_copy(replicas: list[Replica], u
     assert plan.copies <= sum(len({token for replica in replicas for token in replica}) for _ in replicas)
 
 
+@pytest.mark.slow
 @given(st.lists(replica_strategy, min_size=2, max_size=4))
 def test_pull_brings_rows_to_the_coordinator_only(replicas: list[Replica]) -> None:
     plan = plan_repair(

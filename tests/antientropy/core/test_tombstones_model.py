@@ -33,6 +33,7 @@ from hypothesis import strategies as st
 STEP_CHOICES = st.integers(0, 2**32 - 1)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=scale_for_soak(50))
 @given(choices=st.lists(STEP_CHOICES, max_size=120), delay=st.integers(0, 4))
 def test_no_deleted_row_returns_and_no_live_row_is_lost(choices: list[int], delay: int) -> None:

@@ -129,6 +129,7 @@ async def test_delete_survives_when_its_key_is_overwritten_during_repair() -> No
         assert all((row := store.get(b"key")) is None or row.value != b"old" for store in stores)
 
 
+@pytest.mark.slow
 async def test_delete_wins_over_same_version_value_during_concurrent_writes() -> None:
     stores: list[Store] = [MemoryRowStore() for _ in range(2)]
     async with memory_cluster(*stores, config=make_config()) as cluster:

@@ -103,6 +103,7 @@ async def test_previous_replica_that_is_down_is_kept_until_it_has_handed_over_it
         assert ring.audit() == {}
 
 
+@pytest.mark.slow
 async def test_dead_replica_blocks_purging_until_an_operator_removes_it() -> None:
     async with token_ring(4, 2) as ring:
         ring.write(make_keys(0, 300))
@@ -262,6 +263,7 @@ async def test_disputed_ranges_are_named_and_all_others_are_repaired(is_ahead: b
         assert outcomes.keys() == {(True, True, True), (False, False, False)}, outcomes
 
 
+@pytest.mark.slow
 async def test_stale_range_of_a_peer_does_not_stop_its_other_ranges() -> None:
     async with token_ring(5, 4) as ring:
         ring.write(make_keys(0, 600))

@@ -25,6 +25,7 @@ async def start_async_store(cluster: MemoryCluster, merge: Any) -> Any:
     return await cluster.start_node(setup=lambda g: AsyncReplicator(g, "kv", list, merge, interval_seconds=None))
 
 
+@pytest.mark.slow
 def test_rows_arrive_unchanged_and_cause_no_scan() -> None:
     rows: Rows = {"1": (0, b"1"), b"1": (2**64 - 1, 1), 1: (1, None), "": (1, ""), "k" * 502: (1, "é")}
     rows |= {f"large{number}": (1, bytes(VALUE_BYTES_MAX - 1)) for number in range(3)}
@@ -208,6 +209,7 @@ def test_merges_do_not_overlap_and_outlast_their_callers() -> None:
         assert steps == ["begin", "commit"] * (len(steps) // 2)
 
 
+@pytest.mark.slow
 def test_merge_that_hangs_is_abandoned() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:

@@ -28,6 +28,7 @@ async def repair(store: Store, **options: Any) -> Any:
     return [update async for update in get_service(store).repair("kv", RepairOptions(**options))][-1]
 
 
+@pytest.mark.slow
 def test_every_member_reports_the_last_complete_repair_and_a_later_failure() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:

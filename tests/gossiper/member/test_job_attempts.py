@@ -273,6 +273,7 @@ async def test_changed_cron_expression_waits_for_its_next_match(cluster: Members
     assert (job.runs, member.jobs()[0].outcome) == ([], "succeeded")
 
 
+@pytest.mark.slow
 @cluster_of(5, metadata={"role": "job"})
 async def test_leader_without_the_job_is_reported_and_is_succeeded_by_a_member_that_has_it(
     cluster: Members, caplog: pytest.LogCaptureFixture
@@ -478,6 +479,7 @@ async def test_monthly_job_outlasts_an_outage_unless_its_retries_are_limited(
     assert {member.jobs()[0].outcome for member in cluster.nodes} == {outcome}
 
 
+@pytest.mark.slow
 @cluster_of(2)
 @pytest.mark.parametrize("method", ["stop", "leave"])
 async def test_orderly_stops_use_up_no_retry(cluster: Members, method: str) -> None:

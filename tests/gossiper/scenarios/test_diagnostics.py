@@ -19,6 +19,7 @@ def count_warnings(caplog: pytest.LogCaptureFixture, text: str) -> int:
     return sum(text in record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("advertised", ["172.17.0.2:7000", "10.0.0.2:7000"], ids=["unused", "another member"])
 @cluster_of(2)
 async def test_unreachable_advertised_address_is_reported(

@@ -12,6 +12,7 @@ from relays import Relay, are_all_alive, create_member, find_free_port, wait_unt
 from gossiper import AsyncGossiper
 
 
+@pytest.mark.slow
 async def test_members_reconnect_after_partition() -> None:
     async with AsyncExitStack() as stack:
         members: list[AsyncGossiper] = []

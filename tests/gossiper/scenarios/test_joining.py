@@ -68,6 +68,7 @@ async def test_seed_from_another_cluster_is_ignored(cluster: Members) -> None:
     await cluster.assert_view_stays(a, "missing", by=[foreign], seconds=1)
 
 
+@pytest.mark.slow
 @cluster_of(3)
 async def test_member_keeps_its_address_although_another_node_advertises_it(cluster: Members) -> None:
     a, b, live = cluster.nodes
@@ -89,6 +90,7 @@ async def test_member_keeps_its_address_although_another_node_advertises_it(clus
 # -- before membership ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @cluster_of(1)
 async def test_many_nodes_join_concurrently(cluster: Members) -> None:
     await asyncio.gather(*(cluster.start_node() for _ in range(11)))
@@ -129,6 +131,7 @@ async def test_node_that_dies_while_joining_is_forgotten_and_can_retry(cluster: 
     await cluster.converged()
 
 
+@pytest.mark.slow
 @cluster_of(3, failure_detection="heartbeats")
 async def test_node_is_settled_when_all_peers_are_alive_or_known_to_be_down(cluster: Members) -> None:
     a, b, c = cluster.nodes

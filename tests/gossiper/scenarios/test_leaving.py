@@ -155,6 +155,7 @@ async def test_member_that_restarts_before_learning_of_its_removal_stays(cluster
     assert cluster.get_events(d, c)[-3:] == ["removed", "restarted", "alive"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("departure", ["left", "removed"])
 @cluster_of(4)
 async def test_departed_member_expires_at_same_time_on_all_nodes(cluster: Members, departure: str) -> None:

@@ -16,6 +16,7 @@ HOSTS = ("127.0.0.2", "127.0.0.3")
 SEEDS = tuple(f"{host}:7000-7019" for host in HOSTS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("ports", [[7001], [7017], [7001, 7000]])
 def test_hosts_that_reload_during_a_partition_merge_after_it(seed: int, ports: list[int]) -> None:
@@ -38,6 +39,7 @@ def test_hosts_that_reload_during_a_partition_merge_after_it(seed: int, ports: l
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", ["127.0.0.2:7000", "127.0.0.2:7000-7019"])
 @cluster_of(0)
 async def test_only_seed_that_restarts_repeats_no_run(cluster: Members, seeds: str) -> None:

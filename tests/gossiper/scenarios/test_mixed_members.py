@@ -24,6 +24,7 @@ MEMBERS: Final = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["monitors", "heartbeats"])
 @cluster_of(0)
 async def test_mixed_members_converge_and_then_exchange_changes_without_digests(cluster: Members, mode: str) -> None:

@@ -40,6 +40,7 @@ async def test_short_pause_causes_no_conviction(cluster: Members) -> None:
     await cluster.assert_stays_converged(20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("interval_seconds", "detection"), [(1.0, "monitors"), (0.1, "monitors"), (0.1, "heartbeats")])
 @cluster_of(0)
 async def test_pause_of_entire_machine_causes_no_conviction(

@@ -127,6 +127,7 @@ async def test_pending_publishes_finish_when_member_stops(cluster: Members, end:
         assert get_types(await asyncio.gather(*calls, return_exceptions=True)) == outcomes
 
 
+@pytest.mark.slow
 @cluster_of(3)
 async def test_pending_broadcast_fails_when_gossip_ends(cluster: Members) -> None:
     member = cluster.nodes[1]

@@ -97,6 +97,7 @@ async def test_outages_teach_nothing(cluster: Members, lengths: tuple[int, ...])
     assert await time_conviction(cluster, cluster.nodes[2]) < PUNCTUAL_SECONDS
 
 
+@pytest.mark.slow
 @cluster_of(3)
 async def test_slack_ends_with_a_restart(cluster: Members) -> None:
     await stall(cluster, cluster.nodes[2], 8, 8)
@@ -171,6 +172,7 @@ async def test_slack_does_not_delay_the_detection_of_an_exit(cluster: Members, i
     assert await time_conviction(cluster, member, is_killed=True) < 1.5
 
 
+@pytest.mark.slow
 @cluster_of(4)
 async def test_member_with_slack_is_convicted_promptly_if_its_watcher_fails_too(cluster: Members) -> None:
     member = cluster.nodes[3]
@@ -237,6 +239,7 @@ async def test_slack_is_logged_once_and_shown_by_every_node(cluster: Members, ca
                 assert (report.observer, 8 < report.slack_seconds < 11) == (watcher.endpoint, True)
 
 
+@pytest.mark.slow
 @cluster_of(4)
 async def test_explanation_during_an_expected_pause_names_the_slack(cluster: Members) -> None:
     *others, member = cluster.nodes
@@ -280,6 +283,7 @@ async def test_every_node_shows_the_values_of_a_conviction(cluster: Members) -> 
         assert report.silence_seconds == pytest.approx(report.timeout_seconds, abs=0.1)
 
 
+@pytest.mark.slow
 @cluster_of(6)
 async def test_another_monitor_has_the_values_if_the_watcher_has_failed_since(cluster: Members) -> None:
     await asyncio.sleep(3)

@@ -203,6 +203,7 @@ async def test_member_is_marked_alive_as_soon_as_it_replies_to_probe(cluster: Me
     await cluster.converged()
 
 
+@pytest.mark.slow
 @cluster_of(5)
 async def test_hung_members_do_not_delay_recovery_of_others(cluster: Members) -> None:
     a, b, c, d, e = cluster.nodes
@@ -246,6 +247,7 @@ async def test_quick_restarts_do_not_warn_about_the_clock(cluster: Members, capl
     assert not [message for message in caplog.messages if "clock" in message]
 
 
+@pytest.mark.slow
 @cluster_of(4)
 async def test_unreachable_member_does_not_become_ready_through_a_new_generation(cluster: Members) -> None:
     node = cluster.nodes[-1]

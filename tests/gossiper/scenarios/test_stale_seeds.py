@@ -58,6 +58,7 @@ async def test_separate_clusters_merge_soon_after_name_is_corrected(
         await cluster.converged()
 
 
+@pytest.mark.slow
 @cluster_of(0)
 async def test_lookups_back_off_and_resume_when_last_peer_is_lost(
     cluster: Members, names: dict[str, Callable[[], list[str]]]

@@ -338,6 +338,7 @@ async def test_unusable_directory_fails_the_start_although_the_seed_is_away(
         await start_without_seed(cluster)
 
 
+@pytest.mark.slow
 @cluster_of(3, host_id="0" * 32)
 async def test_clones_share_keys_and_run_a_job_once_per_period(cluster: Members) -> None:
     job = AsyncMock()

@@ -49,6 +49,7 @@ def test_member_touches_neither_the_real_cluster_nor_its_files(tmp_path: Path) -
         assert {path: path.read_bytes() for path in tmp_path.iterdir()} == files
 
 
+@pytest.mark.slow
 async def test_members_that_start_together_meet_by_name_and_are_stopped() -> None:
     members = [AsyncGossiper(name) for name in ("shop", "shop", "shop", "other")]
     for member in members:

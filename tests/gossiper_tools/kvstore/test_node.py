@@ -64,6 +64,7 @@ async def test_node_serves_requests_and_counts_its_rows(tmp_path: Path) -> None:
     await node.stop()
 
 
+@pytest.mark.slow
 async def test_closing_a_client_fails_its_scan_without_cancelling_the_reader(tmp_path: Path) -> None:
     async with KvStoreNode(make_config(tmp_path)) as node, AsyncKeyValueClient(node.addresses.clients) as client:
         for number in range(20):
@@ -83,6 +84,7 @@ async def test_blocking_scan_of_an_empty_store_yields_nothing(tmp_path: Path) ->
             assert await asyncio.to_thread(lambda: list(client.scan())) == []
 
 
+@pytest.mark.slow
 async def test_scan_is_split_into_messages_and_stops_at_its_limit(tmp_path: Path) -> None:
     async with KvStoreNode(make_config(tmp_path)) as node, AsyncKeyValueClient(node.addresses.clients) as client:
         for number in range(10):  # Together they exceed the size of a gRPC message.

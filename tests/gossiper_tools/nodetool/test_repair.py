@@ -429,6 +429,7 @@ def build_command(port: int, *args: str) -> list[str]:
     return [sys.executable, "-m", "gossiper_tools.nodetool", "-p", str(port), *args]
 
 
+@pytest.mark.slow
 async def test_ctrl_c_cancels_the_repair_and_explains_how_to_continue() -> None:
     service = FakeRepairService(updates=[STARTING, STREAMING], should_block=True)
     async with serve_node(service) as port:

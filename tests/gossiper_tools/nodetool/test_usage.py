@@ -201,6 +201,7 @@ def test_help_imports_neither_grpc_nor_rich() -> None:
     assert result.stdout.endswith("nodetool help repair\n[]\n")
 
 
+@pytest.mark.slow
 def test_ctrl_c_prints_one_line() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(30)

@@ -148,6 +148,7 @@ async def test_client_disconnect_is_not_logged(harness: Harness, caplog: pytest.
     assert not caplog.messages
 
 
+@pytest.mark.slow
 async def test_idle_calls_of_some_services_do_not_starve_another(harness: Harness) -> None:
     """A sharded store has a service for its requests and one for repair, and both share a port with gossip."""
 

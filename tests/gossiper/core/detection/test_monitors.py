@@ -105,6 +105,7 @@ def test_members_that_fail_with_their_monitors_are_convicted(seed: int) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("survivor_count", [1, 2])
 def test_last_survivors_convict_all_others(survivor_count: int) -> None:
     cluster = make_monitored_cluster(12)
@@ -142,6 +143,7 @@ def test_broken_stream_from_live_process_costs_one_probe() -> None:
     assert cluster.sent_counts["EchoRequest"] == 1
 
 
+@pytest.mark.slow
 def test_announced_shutdown_is_not_investigated() -> None:
     cluster = make_monitored_cluster(20)
     cluster.sent_counts.clear()

@@ -63,6 +63,7 @@ def test_busy_keys_spread_through_exchanges(owners: list[str], keys: list[str], 
     assert cluster.is_converged()
 
 
+@pytest.mark.slow
 def test_key_that_is_becoming_busy_does_not_delay_others() -> None:
     cluster = make_monitored_cluster(8)
     for number in range(32):
@@ -89,6 +90,7 @@ def test_key_that_changes_once_a_second_is_pushed_and_does_not_delay_others() ->
         finish_round(cluster)
 
 
+@pytest.mark.slow
 def test_busy_key_is_pushed_again_after_it_has_calmed_down() -> None:
     cluster = make_monitored_cluster(8)
     keep_changing(cluster, [A], ["load"], per_round=10, rounds=30)

@@ -54,6 +54,7 @@ def test_repeated_urgent_changes_omit_settled_values() -> None:
         cluster.run(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["5", None])
 def test_urgent_change_carries_a_quiet_one_until_that_has_settled(value: str | None) -> None:
     cluster = make_settled_cluster()
@@ -141,6 +142,7 @@ def test_member_that_lacks_a_settled_value_fetches_it_in_its_next_round() -> Non
     assert not list_uninformed(cluster)
 
 
+@pytest.mark.slow
 def test_final_status_is_forwarded_with_the_full_state() -> None:
     cluster = make_settled_cluster(12)
     cluster.effects.clear()

@@ -171,6 +171,7 @@ def test_event_reaches_all_nodes_despite_message_loss() -> None:
     assert missing == {0: 15}
 
 
+@pytest.mark.slow
 def test_state_changes_overtake_event_flood() -> None:
     cluster = make_converged_cluster(5)
     for n in range(1000):

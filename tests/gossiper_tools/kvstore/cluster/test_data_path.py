@@ -271,6 +271,7 @@ async def test_later_of_two_clusters_with_rows_stops(cluster: ShardedCluster) ->
     assert (len(cluster[4].roster.members), cluster.stores[1].get(KEY)) == (2, cluster.truth[KEY])
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_new_nodes_wait_briefly_for_a_seed_before_they_found_a_cluster(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -300,6 +301,7 @@ async def test_replicas_that_hang_delay_only_the_keys_that_have_no_quorum(cluste
         assert [getattr(error, "reason", None) for error in await stuck] == ["write_timeout", "read_timeout"]
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_reads_avoid_a_replica_that_is_only_somewhat_slow(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -374,6 +376,7 @@ async def test_backup_that_lacks_one_write_is_not_read(cluster: ShardedCluster, 
     assert (await cluster.read_locally(1, KEY)).value == b"only on 1 and 2"
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_start_that_fails_does_not_hide_a_backup_from_the_next_one(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -440,6 +443,7 @@ async def test_node_that_was_left_out_of_a_recreation_cannot_undo_later_writes(c
     assert [await cluster[number].get(key) for number in (1, 2, 3)] == [b"after the recreation"] * 3
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_node_that_crashed_is_not_taken_for_a_backup(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -477,6 +481,7 @@ async def test_lower_factor_loses_no_write_that_the_remaining_replica_had_missed
     assert cluster.stores[3].tombstone_count == cluster.stores[3].row_count > 0
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_factor_is_changed_only_when_that_can_finish(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -615,6 +620,7 @@ async def test_malformed_request_of_a_peer_is_rejected_in_full(cluster: ShardedC
     assert cluster.stores[1].get(b"new") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outcome", [0, 99], ids=["missing", "unknown"])
 @in_cluster
 async def test_result_without_a_known_outcome_is_no_acknowledgment(cluster: ShardedCluster, outcome: Any) -> None:
@@ -630,6 +636,7 @@ async def test_result_without_a_known_outcome_is_no_acknowledgment(cluster: Shar
         await cluster[1].put(KEY, b"new")
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_stopped_node_rejects_every_call_of_a_peer(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)

@@ -156,6 +156,7 @@ async def test_repair_does_not_count_if_the_store_turns_out_to_be_a_backup_meanw
 # --- opening a partition ---
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_partition_is_not_served_if_its_only_source_is_removed_as_the_repair_starts(
     cluster: ShardedCluster,
@@ -230,6 +231,7 @@ async def test_slow_sweep_at_startup_does_not_drop_the_first_writes_of_a_new_clu
     assert await cluster[1].get(key) == b"value"
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_cleanup_does_not_drop_a_write_to_a_partition_that_is_recreated_meanwhile(
     cluster: ShardedCluster,
@@ -417,6 +419,7 @@ async def test_node_does_not_leave_if_a_cancellation_is_saved_during_its_last_ex
     cluster.assert_rows_are_on_exactly_their_owners(1)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_decommission_whose_caller_gives_up_still_checks_that_enough_nodes_remain(
     cluster: ShardedCluster,

@@ -578,6 +578,7 @@ async def test_node_warns_if_it_restarts_in_another_location(
         await cluster.kill(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 @in_cluster
 async def test_first_node_back_announces_no_new_cluster(
@@ -596,6 +597,7 @@ async def test_first_node_back_announces_no_new_cluster(
     assert "creating the cluster" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("holder", [1, 2])
 @in_cluster
 async def test_each_node_counts_the_rows_that_it_sends_and_receives_in_a_repair(
@@ -612,6 +614,7 @@ async def test_each_node_counts_the_rows_that_it_sends_and_receives_in_a_repair(
     assert counts == dict.fromkeys(cluster.nodes, len(KEYS)) | {holder: rows_moved}
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_both_sides_of_a_handoff_count_each_row_once(cluster: ShardedCluster) -> None:
     cluster.replication_factor = 1

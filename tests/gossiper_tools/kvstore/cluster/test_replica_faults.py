@@ -44,6 +44,7 @@ async def scan(nodes: Machines, number: int) -> dict[bytes, bytes]:
     return {row.key: row.value async for row in nodes[number].scan()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skew_seconds", [-3_600.0, 3_600.0])
 @on_machines
 async def test_write_wins_over_every_acknowledged_one_whatever_the_clocks(nodes: Machines, skew_seconds: float) -> None:
@@ -58,6 +59,7 @@ async def test_write_wins_over_every_acknowledged_one_whatever_the_clocks(nodes:
     assert await nodes[2].get(KEY) == b"2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow_number", [2, 3])
 @on_machines
 async def test_hung_replica_delays_no_request_and_receives_the_row_later(nodes: Machines, slow_number: int) -> None:
@@ -72,6 +74,7 @@ async def test_hung_replica_delays_no_request_and_receives_the_row_later(nodes: 
     await nodes.wait_until(lambda: nodes[slow_number].store.get(KEY), seconds=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["put", "get", "scan"])
 @on_machines
 async def test_request_times_out_if_no_majority_responds(nodes: Machines, operation: str) -> None:
@@ -85,6 +88,7 @@ async def test_request_times_out_if_no_majority_responds(nodes: Machines, operat
                 await (nodes[1].get(KEY) if operation == "get" else scan(nodes, 1))
 
 
+@pytest.mark.slow
 @on_machines
 async def test_requests_fail_immediately_without_enough_live_replicas(nodes: Machines) -> None:
     await nodes.found()
@@ -125,6 +129,7 @@ async def test_node_is_ready_again_once_its_disk_works_even_if_no_client_writes(
     await nodes.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_scan", [False, True], ids=["get", "scan"])
 @pytest.mark.parametrize("is_deletion", [False, True], ids=["value", "deletion"])
 @on_machines
@@ -144,6 +149,7 @@ async def test_failed_write_that_one_read_has_returned_is_returned_by_every_late
     assert await nodes[3].get(KEY) == expected
 
 
+@pytest.mark.slow
 @on_machines
 async def test_read_fails_if_its_result_cannot_be_written_to_a_majority(nodes: Machines) -> None:
     await nodes.found()
@@ -175,6 +181,7 @@ async def test_scan_and_read_merge_replicas_that_exceed_a_message(
     assert nodes[1].store.scan() == nodes[2].store.scan(), "every returned row must be on a majority"
 
 
+@pytest.mark.slow
 @on_machines
 async def test_concurrent_writes_share_commits_and_get_distinct_versions(nodes: Machines) -> None:
     await nodes.found()
@@ -188,6 +195,7 @@ async def test_concurrent_writes_share_commits_and_get_distinct_versions(nodes: 
     assert await asyncio.gather(*map(nodes[2].get, newest)) == list(newest.values())
 
 
+@pytest.mark.slow
 @on_machines
 async def test_write_is_rejected_immediately_if_the_queue_is_full(nodes: Machines) -> None:
     await nodes.found()
@@ -202,6 +210,7 @@ async def test_write_is_rejected_immediately_if_the_queue_is_full(nodes: Machine
     await asyncio.gather(*writes, return_exceptions=True)
 
 
+@pytest.mark.slow
 @on_machines
 async def test_cancelled_request_does_not_affect_the_others_of_its_batch(nodes: Machines) -> None:
     await nodes.found()

@@ -57,6 +57,7 @@ def rosters(draw: st.DrawFn) -> Roster:
     return replace(result, replication_factor=draw(numbers), factor_sequence=draw(numbers)).merge(Roster())
 
 
+@pytest.mark.slow
 @given(rosters(), rosters(), rosters())
 def test_rosters_converge_in_any_order(first: Roster, second: Roster, third: Roster) -> None:
     assert first.merge(first) == first
