@@ -33,6 +33,7 @@ class EndpointView:
             keys, such as DC and RACK, come from the library.
         confirmed: Whether the endpoint has ever replied to this node, or was reported by the cluster when this node
             started. An unconfirmed endpoint may have been fabricated by a peer, so it does not count as a member.
+        convicted_at: The Unix time of the last conviction by monitors, on the clock of the node that made it, or 0.
     """
 
     endpoint: str
@@ -44,6 +45,7 @@ class EndpointView:
     _versioned: Mapping[str, VersionedValue]
     """The metadata with the version of each value, which only the library needs."""
     confirmed: bool = True
+    convicted_at: int = field(default=0, compare=False)
     metadata: Mapping[str, str] = field(init=False, compare=False)
 
     def __post_init__(self) -> None:

@@ -269,6 +269,11 @@ class PeerLiveness:
 
     # -- questions ---------------------------------------------------------------------------------------------------
 
+    def list_alive(self) -> list[Member]:
+        """Return the local node and the peers that are alive or suspected, without visiting the others."""
+        local = self._table.local  # Before its first generation, it takes the place of its predecessor.
+        return [local, *(peer for peer in self.live | self.investigations if peer.endpoint != local.endpoint)]
+
     def is_running(self, member: Member) -> bool:
         """Return True if the process of a member is probably running, whether or not it can be reached."""
         return member.is_alive or self._table.now.monotonic < self.get_running_until(member)
