@@ -5,6 +5,7 @@ Usage: ``python -m benchmarks.pushes [--writes N] [--rates N,...] [--seconds S] 
 Each store is a dict, and each push has one small row. Automatic repairs are off, so a row can arrive only by push. The
 delay ends when both other processes can read the row. Pushes and calls of ``call_all`` take turns, and the result is
 the median of their ratios. The rates are tried in turn, until the writer cannot keep up or a row does not arrive.
+``deliver`` is timed until it returns, which it does when one other process has the row.
 """
 
 from __future__ import annotations
@@ -84,6 +85,17 @@ class Node:
         return samples
 
     @classmethod
+    def time_deliveries(cls, count: int) -> list[float]:
+        """Return the duration of each of ``count`` writes that wait for one other store."""
+        durations = []
+        for number in range(count):
+            started_at = time.monotonic()
+            cls.replicator.deliver([(f"key{number}", 2, VALUE)])
+            durations.append(time.monotonic() - started_at)
+            time.sleep(PAUSE_SECONDS)
+        return durations
+
+    @classmethod
     def write_steadily(cls, count: int, rate: int) -> tuple[float, float]:
         """Push ``count`` rows at ``rate`` per second, and return the times of the start and the end."""
         started_at = time.monotonic()
@@ -115,8 +127,12 @@ def measure_single_writes(nodes: Sequence[ProcessPoolExecutor], count: int) -> J
     keys, start_times, push_seconds, call_seconds = zip(*nodes[0].submit(Node.time_writes, count).result(), strict=True)
     arrivals = [node.submit(Node.take_arrival_times, count).result() for node in nodes[1:]]
     delays = [max(times[key] for times in arrivals) - start for key, start in zip(keys, start_times, strict=True)]
+    deliver_seconds = nodes[0].submit(Node.time_deliveries, count).result()
+    for node in nodes[1:]:
+        node.submit(Node.take_arrival_times, count).result()
     return {
         "delay_ms": 1000 * median(delays),
+        "deliver_ms": 1000 * median(deliver_seconds),
         "push_ms": 1000 * median(push_seconds),
         "call_all_ms": 1000 * median(call_seconds),
         "cost_ratio": median(push / call for push, call in zip(push_seconds, call_seconds, strict=True)),
@@ -149,7 +165,13 @@ def main() -> None:
             cases.append(case := measure_rate(nodes, rate, options.seconds))
             if case["missing_rows"] or case["reached_rate"] < RATE_SHARE_MIN * rate:
                 break
-    titles = ["until both others can read a write, ms", "`push`, ms", "`call_all`, ms", "ratio"]
+    titles = [
+        "until both others can read a write, ms",
+        "`deliver` to one other store, ms",
+        "`push`, ms",
+        "`call_all`, ms",
+        "`push` / `call_all`",
+    ]
     header = [f"writes per second for {options.seconds:g} s", "reached", "missing rows", "last row arrives after, ms"]
     tables = [
         format_table([f"median of {options.writes}", "result"], zip(titles, result.values(), strict=True)),

@@ -2,9 +2,9 @@
 
 import sys
 import threading
-import time
+from contextlib import suppress
 
-from antientropy import Replicator
+from antientropy import Replicator, next_version
 from gossiper import Gossiper
 
 rows: dict[str, tuple[int, str | None]] = {}  # The version and the value of each key. None is a deletion.
@@ -17,19 +17,24 @@ def merge(changes: list[tuple[str, int, str | None]]) -> None:
 
 
 def put(key: str, value: str | None) -> None:
-    with lock:  # The new version exceeds the stored one, even if that came from a clock that is ahead.
-        rows[key] = max(time.time_ns(), rows.get(key, (0,))[0] + 1), value
+    with lock:
+        rows[key] = next_version(rows.get(key, (0,))[0]), value
         replicator.push([(key, *rows[key])])  # This never waits.
 
 
 g = Gossiper("toy")
 replicator = Replicator(g, "kv", lambda: [(key, *row) for key, row in rows.copy().items()], merge)
-with g:
+
+USAGE = "Commands: put KEY VALUE, get KEY, delete KEY. Ctrl-C stops."
+with suppress(KeyboardInterrupt), g:
+    print(f"Toy store at {g.endpoint}. {USAGE}", file=sys.stderr)
     for line in sys.stdin:
-        match line.split():
+        match line.strip().split(maxsplit=2):
             case ["put", key, value]:
                 put(key, value)
             case ["delete", key]:
                 put(key, None)
             case ["get", key]:
                 print(rows.get(key, (0, None))[1], flush=True)
+            case _:
+                print(USAGE, file=sys.stderr)

@@ -33,7 +33,8 @@ ROLE_TESTS: Final = (
     "gossiper/coordination/election/test_leadership_rules.py gossiper/coordination/jobs/test_job_rules.py"
 )
 REPLICATOR_TESTS: Final = " ".join(
-    f"antientropy/replicator/test_{name}.py" for name in ("pushes", "summaries", "shared_stores", "automatic_repairs")
+    f"antientropy/replicator/test_{name}.py"
+    for name in ("pushes", "hints", "summaries", "shared_stores", "automatic_repairs")
 )
 
 #: Maps a name to a module and its test files, which are relative to ``tests/``. List only fast files.
@@ -75,6 +76,8 @@ TARGETS: Final = {
     "map_replication": ("antientropy/map/replication.py", "antientropy/map/test_map_replication.py"),
     "repair_status": ("antientropy/core/repair_status.py", "antientropy/core/test_repair_status.py"),
     "pushes": ("antientropy/replicator/pushes.py", REPLICATOR_TESTS),
+    "outbox": ("antientropy/core/outbox.py", "antientropy/replicator/test_hints.py"),
+    "filling": ("antientropy/replicator/filling.py", "antientropy/replicator/test_filling.py"),
     "replicator_status": ("antientropy/replicator/status.py", REPLICATOR_TESTS),
     "replicator_triggers": ("antientropy/replicator/triggers.py", REPLICATOR_TESTS),
     "replicator_service": ("antientropy/replicator/service.py", REPLICATOR_TESTS),

@@ -24,7 +24,7 @@ TEXTS: Final = MappingProxyType(
         "antientropy_repair_seconds_total{keyspace}": "Total duration of finished repairs, in seconds.",
         "antientropy_strategies_total{keyspace,strategy}": "Searches for differences, by strategy.",
         "antientropy_missed_pushes_total{keyspace}": "Times that a `Replicator` could not push rows to a store, which "
-        "then gets them by repair.",
+        "then gets them by a retry or a repair.",
         "antientropy_throttled_bytes_total": "Bytes that passed through the repair_bytes_per_second throttle.",
         "antientropy_throttle_wait_seconds_total": "Time that repairs spent waiting for the throttle, in seconds.",
         "antientropy_scrub_rows_read_total{keyspace}": "Rows read and verified by the scrub.",

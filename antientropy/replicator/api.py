@@ -4,9 +4,11 @@
 Module        Purpose
 ============  ==================================================================================
 ``replicas``  finds the stores of a keyspace, and the members that serve each
-``pushes``    sends a write to the other stores immediately
+``calls``     defines the direct calls between members, and receives pushes
+``filling``   copies the rows of another store at the start, and withholds readiness until then
+``pushes``    sends a write to the other stores immediately, and again if they miss it
 ``status``    records through gossip that a repair is needed, for example because a push failed
-``triggers``  starts the first repair of a store, and each one that is due
+``triggers``  starts each repair that is due
 ``service``   runs the ordinary repair on the gossiper's port, with one member of each store
 ============  ==================================================================================
 
@@ -17,22 +19,27 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary, finalize
 
+from antientropy.core.outbox import Entry, Receipt
 from antientropy.errors import ServiceStoppedError
 from antientropy.gossip import wait_for_join
+from antientropy.limits import REPLICAS_MAX
 from antientropy.repair.metrics import TEXTS
 from antientropy.repair.models import RepairUpdate
 from antientropy.repair.rpc import memory
 from antientropy.repair.rpc.transport import PeerTransport
-from antientropy.replicator.pushes import PushReceiver, PushSender, RowQueue, build_handler_name, encode_pushed_row
-from antientropy.replicator.replicas import Stores
+from antientropy.replicator.calls import PushReceiver, build_handler_name, encode_pushed_row
+from antientropy.replicator.filling import Filler
+from antientropy.replicator.pushes import PushSender, RowQueue
+from antientropy.replicator.replicas import Mark, Stores
 from antientropy.replicator.service import ReplicatorService
 from antientropy.replicator.status import SharedStatus
 from antientropy.replicator.triggers import RepairTriggers, finish_repair
@@ -124,23 +131,24 @@ class _ReplicatorBase(Generic[G]):
         keyspaces = _keyspaces[id(gossiper)] = _keyspaces.get(id(gossiper)) or _Keyspaces(gossiper)
         if keyspace in keyspaces.functions:
             raise ValueError(f"this gossiper already has a replicator for the keyspace {keyspace!r}")
-        Stores(gossiper, keyspace).offer(store)
+        Stores(gossiper, keyspace).offer(store, Mark.UNKNOWN if interval_seconds is None else Mark.FILLING)
         gossiper.attach(self._run)
         keyspaces.functions[keyspace] = scan, merge
         self._gossiper: G = gossiper
         self._keyspaces, self._keyspace, self._interval_seconds = keyspaces, keyspace, interval_seconds
+        self._store = store
         self._written = RowQueue()
         finalize(self, _warn_of_unsent_rows, keyspace, self._written)  # At the latest, this runs at the exit.
         self._sender: PushSender | None = None
         self._started_pid: int | None = None
 
     def push(self, rows: Iterable[Sequence[Any]]) -> None:
-        """Send rows that the local store has committed to the ``merge`` of the other live stores.
+        """Send rows that the local store has committed to the ``merge`` of the other stores.
 
         This never waits, and any thread or task may call it. It is not an acknowledgment: a write survives the loss of
-        its store only after it has arrived elsewhere. Up to 16 MiB of rows wait for each store, or for the member to
-        start and join. A store that misses rows gets them by repair. An orderly stop delivers the waiting rows, within
-        ``shutdown_grace_seconds``.
+        its store only after it has arrived elsewhere, for which :meth:`deliver` waits. Rows that a store misses are
+        kept for ten minutes, up to 16 MiB in all, and sent when it replies again. A repair brings the rest. An orderly
+        stop sends the waiting rows to the stores that are up, within ``shutdown_grace_seconds``.
 
         Args:
             rows: The rows, each ``(key, version, value)`` as ``scan`` would return it.
@@ -149,11 +157,28 @@ class _ReplicatorBase(Generic[G]):
             ValueError: A row is invalid or too large. No row was sent.
             LifecycleError: This process was forked after the gossiper had been started.
         """
+        self._enqueue([Entry(encode_pushed_row(row)) for row in rows])
+
+    def _enqueue(self, entries: list[Entry]) -> None:
         if self._started_pid not in {None, os.getpid()}:
             raise LifecycleError("cannot push from a forked process; start the gossiper after the fork")
-        self._written.add([encode_pushed_row(row) for row in rows])
+        self._written.add(entries)
         if (sender := self._sender) is not None:
             sender.wake()
+
+    async def _deliver(self, rows: list[Sequence[Any]], stores: int, timeout_seconds: float) -> None:
+        if type(stores) is not int or not 0 < stores < REPLICAS_MAX:
+            raise ValueError(f"stores must be an int from 1 to {REPLICAS_MAX - 1}, got {stores!r}")
+        if not 0 < timeout_seconds < math.inf:
+            raise ValueError(f"timeout_seconds must be a finite number above 0, got {timeout_seconds!r}")
+        receipt = Receipt(len(rows))
+        self._enqueue([Entry(encode_pushed_row(row), receipt) for row in rows])
+        if self._sender is None:
+            raise ServiceStoppedError(
+                "the replicator is not running, so no other store has the rows; start its gossiper"
+            )
+        if rows:
+            await self._sender.wait_for_receipt(receipt, stores, timeout_seconds)
 
     async def _repair(self) -> RepairUpdate:
         return await finish_repair(self._keyspaces.get_service().repair(self._keyspace))
@@ -165,36 +190,45 @@ class _ReplicatorBase(Generic[G]):
         shared = SharedStatus(member, keyspace, self._interval_seconds, member.environment.wall_clock)
         service.statuses[keyspace] = shared
         triggers = RepairTriggers(member, keyspace, shared, partial(service.repair, keyspace))
-        sender = self._sender = PushSender(member, keyspace, self._written, shared, service.metrics)
+        sender = self._sender = PushSender(application, self._written, shared, service.metrics)
         self._started_pid = os.getpid()
-        member.handler(build_handler_name(keyspace))(PushReceiver(application))
-        # This precedes the task, so that the member is not ready for a moment before its first repair.
-        withheld = ExitStack()
-        report_progress = withheld.enter_context(member.withhold_readiness(f"repairing the keyspace {keyspace}"))
+        receiver = PushReceiver(application)
+        if self._store is None:  # No other worker can scan the rows that this one merges.
+            application.may_merge_pushes.set()
+        # This precedes the task, so that the member is not ready for a moment before its store is filled.
+        filler = Filler(service, keyspace)
         if self._interval_seconds is None:
-            withheld.close()
+            filler.close()
+
+        async def describe(endpoint: str, generation: int) -> dict[str, Any]:
+            knows_caller, is_merging = sender.has_target((generation, endpoint)), receiver.call_count > 0
+            return filler.describe()._replace(knows_caller=knows_caller, is_merging=is_merging)._asdict()
 
         async def replicate() -> None:
             await wait_for_join(member)
             shared.load()
-            sender.wake()
             async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(sender.follow_members())
                 tasks.create_task(shared.follow_members())
                 tasks.create_task(shared.publish_changes())
                 if self._interval_seconds is not None:
-                    with withheld:
-                        await triggers.catch_up(report_progress)
+                    await filler.run()
+                    filler.close()
                     await triggers.run()
 
+        member.handler(build_handler_name(keyspace, "describe"))(describe)
+        member.handler(build_handler_name(keyspace, "push"))(receiver)
         task = asyncio.create_task(_log_errors(replicate, member), name=f"replicator {keyspace}")
         try:
             yield
         finally:
-            member.remove_handler(build_handler_name(keyspace))
+            member.remove_handler(build_handler_name(keyspace, "push"))
             await asyncio.gather(sender.stop(), application.stop(member.config.shutdown_grace_seconds))
+            member.remove_handler(build_handler_name(keyspace, "describe"))
+            self._sender = None
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-            withheld.close()
+            filler.close()
             if shared.status.is_requested:  # The others must learn of a miss, because this member cannot repair it.
                 await shared.publish()
 
@@ -208,7 +242,8 @@ async def _log_errors(work: Callable[[], Awaitable[None]], member: AsyncGossiper
 
 
 def _warn_of_unsent_rows(keyspace: str, written: RowQueue) -> None:
-    if written.take(1):
+    entries, _ = written.take()
+    if entries:
         logger.warning("keyspace %s: pushed rows were not sent, because the member was not in a cluster", keyspace)
 
 
@@ -237,7 +272,7 @@ class Replicator(_ReplicatorBase[Gossiper]):
     A row is ``(key, version, value)``. Keys and values are ``str``, ``bytes`` or ``int``, and the value None is a
     deletion. The highest version wins. As in Dynamo and Cassandra, :meth:`push` sends a write to the live replicas, and
     a repair catches what that missed. It builds Merkle trees from a scan of every store, and sends only the rows that
-    differ. The gossiper starts and stops the replicator.
+    differ. The gossiper starts and stops the replicator, and is not ready until a new store has copied the rows.
 
     A version is an ``int`` from 0 to 2**64 - 1. A replica is skipped if ``scan`` takes two minutes for a row, or
     ``merge`` for a call. Automatic repairs of all stores are at least 30 seconds apart, and one that does not complete
@@ -252,7 +287,7 @@ class Replicator(_ReplicatorBase[Gossiper]):
         store: The name of the database, if several processes share it, such as its host and path. They then count as
             one replica. Stores with the same name are never compared. The name must not contain a password.
         interval_seconds: The time between scheduled repairs. None switches off all automatic repairs of this member,
-            including those at its start and after a missed push.
+            including that after a missed push. The member then neither copies the rows at its start nor waits for them.
 
     Raises:
         TypeError: An argument has the wrong type, or a function is async.
@@ -271,6 +306,26 @@ class Replicator(_ReplicatorBase[Gossiper]):
     """
 
     _gossiper_type = Gossiper
+
+    def deliver(self, rows: Iterable[Sequence[Any]], *, stores: int = 1, timeout_seconds: float = 5.0) -> None:
+        """Send rows like :meth:`push`, and wait until other stores have merged all of them.
+
+        Call this after the commit, and outside any lock that ``merge`` takes. Otherwise two writers block each other.
+
+        Args:
+            rows: The rows, each ``(key, version, value)``, with at most 16 MiB in all.
+            stores: The number of other stores to wait for. All stores get the rows in any case.
+            timeout_seconds: The maximum time to wait, in seconds.
+
+        Raises:
+            TimeoutError: Too few stores have merged the rows, or too few exist. The message says how many have. The
+                write is not undone, and may still arrive.
+            RepairError: The gossiper is not running, or has stopped during the wait.
+            ValueError: A row or another argument is invalid. No row was sent.
+            LifecycleError: The caller is a forked process, or an async handler of the gossiper.
+        """
+        listed = list(rows)  # A cursor may be bound to this thread.
+        self._gossiper.run_async(lambda _: self._deliver(listed, stores, timeout_seconds))
 
     def repair(self) -> RepairUpdate:
         """Repair all replicas of the keyspace, as ``nodetool repair`` does, and wait for the result.
@@ -312,6 +367,25 @@ class AsyncReplicator(_ReplicatorBase[AsyncGossiper]):
     """
 
     _gossiper_type = AsyncGossiper
+
+    async def deliver(self, rows: Iterable[Sequence[Any]], *, stores: int = 1, timeout_seconds: float = 5.0) -> None:
+        """Send rows like :meth:`push`, and wait until other stores have merged all of them.
+
+        Call this after the commit, and outside any lock that ``merge`` takes. Otherwise two writers block each other.
+
+        Args:
+            rows: The rows, each ``(key, version, value)``, with at most 16 MiB in all.
+            stores: The number of other stores to wait for. All stores get the rows in any case.
+            timeout_seconds: The maximum time to wait, in seconds.
+
+        Raises:
+            TimeoutError: Too few stores have merged the rows, or too few exist. The message says how many have. The
+                write is not undone, and may still arrive.
+            RepairError: The gossiper is not running, or has stopped during the wait.
+            ValueError: A row or another argument is invalid. No row was sent.
+            LifecycleError: The caller is a forked process, or is not on the event loop that has started the gossiper.
+        """
+        await self._deliver(list(rows), stores, timeout_seconds)
 
     async def repair(self) -> RepairUpdate:
         """Repair all replicas of the keyspace, as ``nodetool repair`` does, and wait for the result.

@@ -1,13 +1,17 @@
 """Sends the application's writes to the other stores, as a coordinator in Dynamo or Cassandra does before any repair.
 
-These rules hold:
+:mod:`antientropy.core.outbox` keeps the rows. These rules hold:
 
-1. A writer never waits. Each queue has a limit, and the rows that exceed it are missed.
+1. ``push`` never waits. Each queue has a limit, and the rows that exceed it are missed.
 2. Each store that is up has one call in flight, to one of its members. Rows that are written meanwhile share the next
-   call. A store that is down is skipped, because its return starts a repair.
+   call. The rows for a store that is down wait for its return. A store that has announced its stop gets none.
 3. A failed call is repeated, with another member of the store if there is one. A recycled worker thus causes no miss.
-4. A stop waits for the queued rows, for the grace period. Those that remain are missed.
-5. Every miss is reported, and makes a repair due.
+4. A call is not repeated while its receiver may still be merging, which would give a slow store even more work.
+5. After ``merge`` has failed, a few rows are tried alone. If it accepts one, the database works, and the failed rows
+   are halved until those that fail alone are found. They are *rejected*, so that they delay no other row.
+6. A stop waits for the stores that are up, for the grace period. It logs the rows that remain.
+7. Hints end with this process, so every miss and every rejection makes a repair due. A store that is down needs no
+   such request, because its return starts a repair.
 """
 
 from __future__ import annotations
@@ -15,112 +19,131 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from dataclasses import dataclass, field
+from random import Random
+from typing import Final
 
-from antientropy.errors import StoreError
-from antientropy.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from antientropy.core.outbox import Entry, Outbox, Receipt
+from antientropy.errors import ServiceStoppedError
 from antientropy.repair.metrics import RepairMetrics
-from antientropy.replicator.replicas import Stores, is_up
+from antientropy.replicator.calls import MERGE_ERROR_PREFIX, fetch_description, send_push
+from antientropy.replicator.replicas import Stores, get_identity, is_up
 from antientropy.replicator.status import SharedStatus
-from antientropy.stores.application import LOG_HINT, ApplicationStore, decode_field, encode_row
-from antientropy.stores.spool import SpoolRow
-from gossiper import AsyncGossiper, CallError, EndpointView, GossipError, NotRunningError
+from antientropy.stores.application import ApplicationStore, decode_field
+from gossiper import (
+    CallError,
+    EndpointView,
+    LifecycleError,
+    NotRunningError,
+    StateChanged,
+    UnknownHandlerError,
+    UserEvent,
+)
 from peerkit.logs import LogLimiter, get_logger
 
 logger = get_logger(__name__)
 
 #: The size at which a call ends. With the largest row added, its arguments still fit.
 CALL_BYTES: Final = 256 * 1024
-#: The size of the rows that may wait for the event loop, and for each store. The queues share the rows.
+#: The size of the rows that may wait for the event loop, and that of the hints of all stores.
 QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
-#: The memory that a queued row takes in addition to its key and its value.
-_ROW_OVERHEAD_BYTES: Final = 200
-#: The number of calls for the same rows. Two workers in a row may be stopping during a reload.
-_ATTEMPTS_MAX: Final = 3
-
-
-def encode_pushed_row(row: Any) -> SpoolRow:
-    """Return the encoding of a row that a repair could send too, or raise ``ValueError``."""
-    key, version, value = encode_row(row)
-    if len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
-        raise ValueError(
-            f"invalid row for the key {decode_field(key)!r:.200}: expected a key of at most {KEY_BYTES_MAX - 1} bytes "
-            f"and a value of less than {VALUE_BYTES_MAX:,}, got {len(key) - 1:,} and {len(value[1:]):,}"
-        )
-    return key, version, value
-
-
-def build_handler_name(keyspace: str) -> str:
-    """Return the name of the handler that receives the pushes of ``keyspace``."""
-    return f"replicator/{keyspace}/push"
-
-
-async def is_receiving(member: AsyncGossiper, keyspace: str, endpoint: str) -> bool:
-    """Return True if the replicator at ``endpoint`` accepts a push without rows."""
-    try:
-        await member.call(endpoint, build_handler_name(keyspace), [])
-    except GossipError:
-        return False
-    return True
-
-
-def _measure(row: SpoolRow) -> int:
-    return len(row[0]) + len(row[2]) + _ROW_OVERHEAD_BYTES
+#: The number of failures in a row that count as a miss. Two workers in a row may be stopping during a reload.
+_FAILURES_PER_MISS: Final = 3
+#: The pause after all members of a store have failed. It bounds the rate of calls to a database that is down.
+_RETRY_SECONDS: Final = 1.0
+#: How often the receiver of a call is asked whether it is still merging, and the deadline of that request.
+_CHECK_SECONDS: Final = 1.5
+#: The time by which the reply to a call may follow the report that its ``merge`` has ended.
+_REPLY_SECONDS: Final = 0.5
+#: The number of the newest rows, and of random ones, that rule 5 tries alone.
+_SAMPLE_ROWS: Final = 3
+#: The number of failures in a row at which rule 5 stops halving, because the database may have failed meanwhile.
+_SPLIT_FAILURES_MAX: Final = 24
+_STOP_POLL_SECONDS: Final = 0.01
 
 
 class RowQueue:
-    """A bounded queue of rows, which any thread may use."""
+    """A bounded queue that passes rows from any thread to the event loop."""
 
     def __init__(self) -> None:
-        self._rows = deque[SpoolRow]()
+        self._entries: list[Entry] = []
         self._size_bytes = 0
         self._has_overflowed = False
         self._lock = threading.RLock()  # A signal handler may push while its thread holds the lock.
 
-    def add(self, rows: Iterable[SpoolRow]) -> None:
-        """Append those of ``rows`` that fit."""
+    def add(self, entries: Iterable[Entry]) -> None:
+        """Append those of ``entries`` that fit."""
         with self._lock:
-            for row in rows:
+            for entry in entries:
                 if self._size_bytes >= QUEUED_BYTES_MAX:
                     self._has_overflowed = True
                     return
-                self._rows.append(row)
-                self._size_bytes += _measure(row)
+                self._entries.append(entry)
+                self._size_bytes += entry.size_bytes
 
-    def take(self, size_bytes: int) -> list[SpoolRow]:
-        """Remove and return the oldest rows, up to and including the one at which they reach ``size_bytes``."""
-        rows = []
+    def take(self) -> tuple[list[Entry], bool]:
+        """Remove and return all entries, and whether any have been dropped since the last call."""
         with self._lock:
-            while self._rows and size_bytes > 0:
-                rows.append(self._rows.popleft())
-                row_bytes = _measure(rows[-1])
-                self._size_bytes -= row_bytes
-                size_bytes -= row_bytes
-        return rows
+            result = self._entries, self._has_overflowed
+            self._entries, self._size_bytes, self._has_overflowed = [], 0, False
+        return result
 
-    def take_overflow(self) -> bool:
-        """Return True if rows have been dropped since the last call."""
-        with self._lock:
-            has_overflowed, self._has_overflowed = self._has_overflowed, False
-        return has_overflowed
+
+@dataclass(slots=True)
+class _Target:
+    """Another store that has not stopped."""
+
+    name: str
+    identities: set[tuple[int, str]] = field(default_factory=set)
+    endpoints: list[str] = field(default_factory=list)
+    """The members that are up. The first gets the calls."""
+    task: asyncio.Task[None] | None = None
+    has_new_rows: asyncio.Event = field(default_factory=asyncio.Event)
+    failure_count: int = 0
+    """The number of failures since the store last merged a row."""
+    missed_offset: int = 0
+    """The offset of the newest row whose miss has been reported."""
+
+    @property
+    def is_sending(self) -> bool:
+        return self.task is not None and not self.task.done()
+
+    def set_members(self, views: list[EndpointView]) -> None:
+        """Update the members. Those that stay keep their order, or a worker that hangs would delay every write."""
+        self.identities = set(map(get_identity, views))
+        up = [view.endpoint for view in views if is_up(view)]
+        self.endpoints = [endpoint for endpoint in dict.fromkeys(self.endpoints + up) if endpoint in up]
+
+    def demote(self, endpoint: str) -> None:
+        self.endpoints.sort(key=lambda other: other == endpoint)
+
+    def cancel(self) -> None:
+        if self.task is not None:
+            self.task.cancel()
 
 
 class PushSender:
     """Sends the rows that the application adds to ``written``, on the event loop on which this is created."""
 
     def __init__(
-        self, member: AsyncGossiper, keyspace: str, written: RowQueue, shared: SharedStatus, metrics: RepairMetrics
+        self, application: ApplicationStore, written: RowQueue, shared: SharedStatus, metrics: RepairMetrics
     ) -> None:
-        self._member, self._keyspace, self._stores = member, keyspace, Stores(member, keyspace)
+        self._member, self._keyspace, self._prior_rows = shared.member, application.keyspace, application.prior_rows
         self._written, self._shared, self._metrics = written, shared, metrics
+        self._stores = Stores(self._member, self._keyspace)
         self._loop = asyncio.get_running_loop()
-        self._is_waking = self._is_stopping = False
-        self._senders: dict[str, tuple[RowQueue, asyncio.Task[None]]] = {}
-        """The queue of each store that has rows to receive, and the task that sends them."""
-        self._log_limiter = LogLimiter()
+        self._random = Random(self._member.config.random_seed)  # noqa: S311 - chooses sample rows
+        self._outbox = Outbox(QUEUED_BYTES_MAX)
+        self._targets: dict[str, _Target] = {}
+        self._are_targets_stale = True
+        """Whether the members must be listed again. A day of rollouts makes that too expensive for every write."""
+        self._is_waking = self._is_stopped = False
+        self._has_merged = asyncio.Event()
+        self._log_limiter, self._rejection_log_limiter = LogLimiter(), LogLimiter()
+
+    # --- queueing ---
 
     def wake(self) -> None:
         """Have the written rows sent. Any thread may call this, and a burst of calls wakes the event loop only once."""
@@ -129,96 +152,220 @@ class PushSender:
             with suppress(RuntimeError):  # The event loop has been closed.
                 self._loop.call_soon_threadsafe(self._distribute)
 
+    async def wait_for_receipt(self, receipt: Receipt, store_count: int, timeout_seconds: float) -> None:
+        """Wait until ``store_count`` stores have merged the rows of ``receipt``, or raise an error."""
+        if asyncio.get_running_loop() is not self._loop:
+            raise LifecycleError("deliver() must be awaited on the event loop on which the gossiper was started")
+        self._outbox.receipts.add(receipt)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_seconds):
+                    while receipt.store_count < store_count and not self._is_stopped:
+                        self._has_merged.clear()
+                        await self._has_merged.wait()
+        finally:
+            self._outbox.receipts.remove(receipt)
+        if receipt.store_count >= store_count:
+            return
+        result = f"{receipt.store_count} of {store_count} other store(s) merged the rows"
+        if self._is_stopped:
+            raise ServiceStoppedError(f"{result} before the gossiper stopped; the write is not undone")
+        up_count = sum(bool(target.endpoints) for target in self._targets.values())
+        raise TimeoutError(
+            f"{result} within {timeout_seconds:g} s ({up_count} up); the write is not undone, and may still arrive"
+        )
+
+    async def follow_members(self) -> None:
+        """Start and stop sending as stores come and go, until the task is cancelled."""
+        events = self._member.events()
+        self._refresh()
+        async for event in events:
+            is_about_values = isinstance(event, StateChanged) and "STATUS" not in event.keys
+            if not is_about_values and not isinstance(event, UserEvent):
+                self._refresh()
+
+    def _refresh(self) -> None:
+        self._are_targets_stale = True
+        self.wake()
+
+    def has_target(self, identity: tuple[int, str]) -> bool:
+        """Return True if the store of the member with this generation and endpoint gets the pushes."""
+        return any(identity in target.identities for target in self._targets.values())
+
     def _distribute(self) -> None:
         self._is_waking = False
-        if self._is_stopping or not self._member.has_joined:
+        if self._is_stopped or not self._member.has_joined:
             return  # The rows wait for the join, or for the next start.
-        rows, has_overflowed = self._written.take(2 * QUEUED_BYTES_MAX), self._written.take_overflow()
-        if not (rows or has_overflowed):
+        if self._are_targets_stale:
+            self._update_targets()
+        entries, has_overflowed = self._written.take()
+        self._prior_rows.add_pushed(entry.row for entry in entries)
+        self._outbox.add(entries, self._loop.time())
+        for target in self._targets.values():
+            self._trim(target)
+            if has_overflowed and target.endpoints:
+                self._record_miss(target, "too many rows are waiting")
+            if entries:
+                target.has_new_rows.set()
+            if target.endpoints and self._outbox.queues[target.name] and not target.is_sending:
+                target.task = asyncio.create_task(self._send_queue(target), name=f"pushes to {target.name}")
+
+    def _update_targets(self) -> None:
+        self._are_targets_stale = False
+        peers = self._stores.list_peers()
+        for name, target in list(self._targets.items()):
+            self._trim(target)  # Hints must expire before their store counts as replying again.
+            # Without a member in common, the store has stopped or restarted.
+            if target.identities.isdisjoint(map(get_identity, peers.get(name, ()))):
+                self._targets.pop(name).cancel()
+            if name not in peers:
+                self._outbox.close_queue(name)
+        for name, views in peers.items():
+            if name not in self._targets:
+                self._targets[name] = _Target(name)
+                self._outbox.open_queue(name, self._loop.time())
+            self._targets[name].set_members(views)
+
+    def _trim(self, target: _Target) -> None:
+        is_replying = bool(target.endpoints) and not target.failure_count
+        if self._outbox.trim(target.name, self._loop.time(), is_replying=is_replying) and target.endpoints:
+            self._record_miss(target, "too many rows are waiting, or they have waited for too long")
+
+    # --- sending ---
+
+    async def _send_queue(self, target: _Target) -> None:
+        """Send rows until none is left or the store is down, by rules 2 and 3."""
+        queue = self._outbox.queues[target.name]
+        with suppress(NotRunningError):  # This member has failed, which the others notice.
+            while queue and target.endpoints:
+                endpoint = target.endpoints[0]
+                batch = self._outbox.list_oldest(target.name, CALL_BYTES)
+                problem = await self._send(target, endpoint, batch)
+                if problem.startswith(MERGE_ERROR_PREFIX) and (accepted := await self._send_samples(target, endpoint)):
+                    await self._send_halves(target, endpoint, [entry for entry in batch if entry is not accepted])
+                elif problem:
+                    target.demote(endpoint)
+                    self._record_failure(target, problem)
+                    if target.failure_count >= len(target.endpoints):
+                        await self._pause(target)
+
+    async def _pause(self, target: _Target) -> None:
+        if len(self._outbox.queues[target.name]) > 1:
+            await asyncio.sleep(_RETRY_SECONDS)
             return
-        for store in self._stores.list_others(is_up):
-            if store not in self._senders:
-                queue = RowQueue()
-                self._senders[store] = queue, asyncio.create_task(self._send_queue(store, queue))
-            queue, _ = self._senders[store]
-            queue.add(rows)
-            if queue.take_overflow() or has_overflowed:
-                self._record_miss(store, "too many rows are waiting")
+        # A single row may have failed because it is invalid, and must not delay the next one.
+        target.has_new_rows.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_RETRY_SECONDS):
+                await target.has_new_rows.wait()
 
-    async def _send_queue(self, store: str, queue: RowQueue) -> None:
-        try:
-            while rows := queue.take(CALL_BYTES):
-                await self._send(store, rows)
-        except NotRunningError:
-            pass  # This member has failed, which the others notice.
-        finally:
-            del self._senders[store]
+    async def _send_samples(self, target: _Target, endpoint: str) -> Entry | None:
+        """Try a few rows alone, by rule 5, and return the first that ``merge`` accepts."""
+        queue = self._outbox.queues[target.name]
+        if len(queue) <= 1:
+            return None
+        count = min(_SAMPLE_ROWS, len(queue))
+        newest = [queue[-position] for position in range(1, count + 1)]
+        for entry in dict.fromkeys(newest + self._random.sample(queue, count)):
+            problem = await self._send(target, endpoint, [entry])
+            if not problem.startswith(MERGE_ERROR_PREFIX):
+                return None if problem else entry
+        return None
 
-    async def _send(self, store: str, rows: Sequence[SpoolRow]) -> None:
-        keys, versions, values = zip(*rows, strict=True)
-        failures = Counter[str]()
-        for _ in range(_ATTEMPTS_MAX):
-            views = self._list_members(store)
-            if views and all(failures[view.endpoint] for view in views):
-                await asyncio.sleep(self._member.config.interval_seconds)
-                views = self._list_members(store)
-            if not views:
-                return
-            endpoint = min((view.endpoint for view in views), key=lambda endpoint: failures[endpoint])
-            try:
-                name = build_handler_name(self._keyspace)
-                problem = await self._member.call(endpoint, name, list(versions), *keys, *values)
-            except CallError as error:
-                problem = str(error)
+    async def _send_halves(self, target: _Target, endpoint: str, entries: list[Entry]) -> None:
+        """Send rows in their order, and halve each part that fails, by rule 5."""
+        parts, failure_count = [entries] if entries else [], 0
+        while parts and failure_count < _SPLIT_FAILURES_MAX:
+            part = parts.pop()
+            problem = await self._send(target, endpoint, part)
             if not problem:
-                self._shared.record_push(store, is_missed=False)
+                failure_count = 0
+                continue
+            if not problem.startswith(MERGE_ERROR_PREFIX):
                 return
-            failures[endpoint] += 1
-        self._record_miss(store, problem)
+            failure_count += 1
+            if middle := len(part) // 2:
+                parts += part[middle:], part[:middle]
+            else:
+                self._reject(target, part[0], problem)
 
-    def _list_members(self, store: str) -> list[EndpointView]:
-        return self._stores.list_others(is_up).get(store, [])
+    async def _send(self, target: _Target, endpoint: str, entries: Sequence[Entry]) -> str:
+        """Make one call, and return the reason for its failure, or an empty string."""
+        try:
+            async with asyncio.timeout(None) as deadline:
+                watch = asyncio.create_task(self._watch_call(target, endpoint, deadline))
+                try:
+                    problem = await send_push(self._member, self._keyspace, endpoint, (entry.row for entry in entries))
+                finally:
+                    watch.cancel()
+        except TimeoutError:
+            problem = f"{endpoint} did not reply"
+        if not problem:
+            self._outbox.remove(target.name, entries, is_merged=True)
+            self._shared.record_push(target.name, is_missed=False)
+            self._has_merged.set()
+            target.failure_count = 0
+        return problem
 
-    def _record_miss(self, store: str, problem: str) -> None:
-        self._shared.record_push(store, is_missed=True)
+    async def _watch_call(self, target: _Target, endpoint: str, deadline: asyncio.Timeout) -> None:
+        """Set ``deadline`` once its call is no longer worth waiting for, by rule 4."""
+        await asyncio.sleep(_CHECK_SECONDS)
+        with suppress(NotRunningError):
+            while await self._may_be_merging(target, endpoint):  # noqa: ASYNC110 - polls a peer
+                await asyncio.sleep(_CHECK_SECONDS)
+        deadline.reschedule(self._loop.time() + _REPLY_SECONDS)
+
+    async def _may_be_merging(self, target: _Target, endpoint: str) -> bool:
+        try:
+            return (await fetch_description(self._member, self._keyspace, endpoint, _CHECK_SECONDS)).is_merging
+        except UnknownHandlerError:
+            return True  # A member of 0.1.0 has replied, so the network works.
+        except CallError as error:
+            self._record_failure(target, str(error))
+            return target.endpoints == [endpoint]  # Its event loop may be blocked, and no other member can do better.
+
+    # --- reporting ---
+
+    def _record_failure(self, target: _Target, problem: str) -> None:
+        target.failure_count += 1
+        self._refresh()  # No event reports that a member which was never reached counts as down.
+        queue = self._outbox.queues[target.name]
+        has_unreported_rows = bool(queue) and queue[-1].offset > target.missed_offset
+        if target.endpoints and target.failure_count >= _FAILURES_PER_MISS and has_unreported_rows:
+            target.missed_offset = queue[-1].offset
+            self._record_miss(target, problem)
+
+    def _record_miss(self, target: _Target, problem: str) -> None:
+        self._shared.record_push(target.name, is_missed=True)
         self._metrics.increment("antientropy_missed_pushes_total", keyspace=self._keyspace)
-        message = "keyspace %s: the store %s has missed a write, and must get it by repair: %s"
-        self._log_limiter.log(logger, logging.WARNING, store, message, self._keyspace, store, problem)
+        message = "keyspace %s: the store %s has missed a write, and will get it by a retry or a repair: %s"
+        self._log_limiter.log(logger, logging.WARNING, target.name, message, self._keyspace, target.name, problem)
+
+    def _reject(self, target: _Target, entry: Entry, problem: str) -> None:
+        self._outbox.remove(target.name, [entry], is_merged=False)
+        self._shared.request_repair(is_urgent=False)  # The repair will probably fail too, so its backoff must stay.
+        self._metrics.increment("antientropy_missed_pushes_total", keyspace=self._keyspace)
+        message = "keyspace %s: the store %s has rejected the key %s, which is left to the repair: %s"
+        subject = target.name, repr(decode_field(entry.row[0]))
+        self._rejection_log_limiter.log(logger, logging.WARNING, subject, message, self._keyspace, *subject, problem)
+
+    # --- stopping ---
 
     async def stop(self) -> None:
-        """Send the queued rows, by rule 4."""
+        """Send the queued rows, by rule 6."""
+        queues, deadline = self._outbox.queues, self._loop.time() + self._member.config.shutdown_grace_seconds
         self._distribute()
-        self._is_stopping = True
-        if tasks := [task for _, task in self._senders.values()]:
-            await asyncio.wait(tasks, timeout=self._member.config.shutdown_grace_seconds)
-            for store, (_, task) in list(self._senders.items()):
-                self._record_miss(store, "this member is stopping, and shutdown_grace_seconds have passed")
-                task.cancel()
-            await asyncio.wait(tasks)
-
-
-class PushReceiver:
-    """The handler that passes the pushed rows of one keyspace to the application."""
-
-    def __init__(self, application: ApplicationStore) -> None:
-        self._application = application
-        self._log_limiter = LogLimiter()
-
-    async def __call__(self, versions: list[int], *fields: bytes) -> str:
-        """Merge rows, whose keys precede their values in ``fields``. Return the reason for a failure, if any."""
-        newest: dict[bytes, SpoolRow] = {}
-        for key, version, value in zip(fields[: len(versions)], versions, fields[len(versions) :], strict=True):
-            row = encode_pushed_row((decode_field(key), version, decode_field(value)))
-            # A repair never passes a key twice, and PostgreSQL rejects an upsert that does.
-            if key not in newest or version > newest[key][1]:
-                newest[key] = row
-        try:
-            error = await self._application.merge(newest.values()) if newest else None
-        except StoreError as failure:
-            return str(failure)
-        if error is None:
-            return ""
-        # As an exception, an outage of the database would log a traceback for every write.
-        if self._log_limiter.acquire(type(error).__name__) is not None:
-            logger.error("keyspace %s: merge() failed for pushed rows", self._application.keyspace, exc_info=error)
-        return f"merge() raised {error!r:.300} {LOG_HINT}"
+        while self._loop.time() < deadline:
+            if not any(target.endpoints and target.is_sending for target in self._targets.values()):
+                break
+            await asyncio.sleep(_STOP_POLL_SECONDS)
+        self._is_stopped = True
+        self._has_merged.set()
+        for name, target in self._targets.items():
+            target.cancel()
+            if queues[name]:
+                message = "keyspace %s: this member is stopping, and abandons %d row(s) that the store %s has missed"
+                logger.warning(message, self._keyspace, len(queues[name]), name)
+                if target.endpoints:
+                    self._shared.record_push(name, is_missed=True)
+        await asyncio.gather(*(target.task for target in self._targets.values() if target.task), return_exceptions=True)

@@ -7,11 +7,21 @@ member that gives no name has a store of its own, which is named after its endpo
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from enum import Enum
 
 from antientropy.core.tokens import TokenRange
 from antientropy.gossip import GONE_STATUSES, build_gossip_key
 from antientropy.repair.membership import ReplicatedRange
 from gossiper import AsyncGossiper, EndpointView, Gossiper, Status
+
+
+class Mark(Enum):
+    """The gossiped state of a member's store. Its health would not do, because the application changes that too."""
+
+    FILLING = "filling"
+    FILLED = "filled"
+    UNKNOWN = "unknown"
+    """The member does not fill its store, because its automatic repairs are off."""
 
 
 def has_stopped(view: EndpointView) -> bool:
@@ -40,11 +50,19 @@ class Stores:
     def __init__(self, gossiper: AsyncGossiper | Gossiper, keyspace: str) -> None:
         self._gossiper, self._keyspace = gossiper, keyspace
         self._key = build_gossip_key("REPLICA_", keyspace)
+        self.mark_key = build_gossip_key("FILLED_", keyspace)
 
-    def offer(self, name: str | None) -> None:
+    def offer(self, name: str | None, mark: Mark) -> None:
         """Make a member that has not started serve a store. ``nodetool status`` reads this key too."""
         # With the key in its first state, no peer knows this member without counting it as a replica.
-        self._gossiper.add_metadata({self._key: f"{self._keyspace},{name or ''}"})
+        self._gossiper.add_metadata({self._key: f"{self._keyspace},{name or ''}", self.mark_key: mark.value})
+
+    def get_mark(self, view: EndpointView) -> Mark:
+        """Return the mark of a member that serves a store. A member of 0.1.0 has none, and is filled if it serves."""
+        text = view.get(self.mark_key)
+        if text is None and view.generation and view.serving:
+            return Mark.FILLED
+        return next((mark for mark in Mark if mark.value == text), Mark.UNKNOWN)
 
     def get_name(self, view: EndpointView) -> str | None:
         """Return the name of the store that a member serves, or None if it serves none.
@@ -71,6 +89,15 @@ class Stores:
             if all(view.endpoint != local_endpoint for view in views) and any(map(is_included, views)):
                 stores[name] = list(filter(is_included, views))
         return stores
+
+    def list_other_workers(self) -> list[EndpointView]:
+        """Return the other members of the local store that are up, and are filled or filling."""
+        local_endpoint = self._gossiper.endpoint
+        for views in self.list_all().values():
+            others = [view for view in views if view.endpoint != local_endpoint]
+            if len(others) < len(views):
+                return [view for view in others if is_up(view) and self.get_mark(view) is not Mark.UNKNOWN]
+        return []
 
     def list_peers(self) -> dict[str, list[EndpointView]]:
         """Return the other stores that a repair needs. A stopped one does not count, or scaling down would fail it."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Collection, Mapping
 from contextlib import aclosing
 from dataclasses import replace
+from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from antientropy.core.modes import RepairMode
@@ -25,7 +26,7 @@ from antientropy.repair.models import RangeSummary, RepairOptions, RepairState, 
 from antientropy.repair.rpc.transport import PeerTransport
 from antientropy.repair.service import RepairService
 from antientropy.replica.scanned import ScannedReplica
-from antientropy.replicator.pushes import is_receiving
+from antientropy.replicator.calls import is_receiving
 from antientropy.replicator.replicas import GossipMembership, Stores, get_identity, has_stopped, is_up
 from antientropy.replicator.status import SharedStatus
 from antientropy.stores.application import ApplicationStore
@@ -47,6 +48,7 @@ class ReplicatorService(RepairService):
 
     Attributes:
         applications: The functions of each keyspace.
+        scanned_stores: The temporary copy of each keyspace, on which repairs work.
         statuses: The shared status of each keyspace whose replicator has started.
     """
 
@@ -60,8 +62,13 @@ class ReplicatorService(RepairService):
         self.statuses: Final[dict[str, SharedStatus]] = {}
         self._gossiper = gossiper
         replicas = {keyspace: ScannedReplica(application) for keyspace, application in applications.items()}
+        self.scanned_stores: Final = {keyspace: replica.store for keyspace, replica in replicas.items()}
         membership = GossipMembership(gossiper)
-        super().__init__(replicas, membership, transport=transport, get_credentials=lambda: gossiper.credentials)
+        # Only a simulation passes a transport. Real members must not share the IDs of their scans, whatever their seed.
+        random = None if transport is None else Random(f"{gossiper.config.random_seed}/{gossiper.endpoint}")  # noqa: S311
+        super().__init__(
+            replicas, membership, transport=transport, random=random, get_credentials=lambda: gossiper.credentials
+        )
 
     def register(self, server: grpc.aio.Server) -> None:
         """Register the RPCs for peers and for ``nodetool``."""

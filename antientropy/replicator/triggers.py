@@ -2,10 +2,8 @@
 
 These rules hold:
 
-1. The first member of a store *catches up*: it tries one repair with one live peer, and is ready when that has ended.
-   The repair with all stores follows later, so replicas that start together do not all scan each other.
-2. A repair that is due waits while any member is coordinating another, which would only block it.
-3. Every member may start a due repair, because any of them may be paused. They take turns. After a failure, another
+1. A repair that is due waits while any member is coordinating another, which would only block it.
+2. Every member may start a due repair, because any of them may be paused. They take turns. After a failure, another
    store goes first, because the coordinator's own may be the cause.
 """
 
@@ -14,31 +12,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
-from typing import Final
 
 from antientropy.errors import RepairError, RepairRequestError, StoreError
-from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate
-from antientropy.replicator.replicas import Stores, get_identity, get_preference, is_up
+from antientropy.repair.models import RepairState, RepairUpdate
+from antientropy.replicator.replicas import Stores
 from antientropy.replicator.status import SharedStatus
 from gossiper import AsyncGossiper
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
 
-#: How often, and how many times per gossip interval, a new member checks whether a peer has replied to its probe.
-_PROBE_POLLS_MAX: Final = 60
-_PROBE_POLLS_PER_INTERVAL: Final = 20
-
 
 async def finish_repair(
-    updates: AsyncGenerator[RepairUpdate, None], report_progress: Callable[[], None] = lambda: None
+    updates: AsyncGenerator[RepairUpdate, None], report_progress: Callable[[RepairUpdate], None] = lambda _: None
 ) -> RepairUpdate:
     """Run a repair to its end, and return the last update."""
     async with aclosing(updates):
         with suppress(StoreError):  # The last update has reported it.
             async for update in updates:
                 result = update
-                report_progress()
+                report_progress(update)
     return result
 
 
@@ -50,34 +43,11 @@ class RepairTriggers:
         member: AsyncGossiper,
         keyspace: str,
         shared: SharedStatus,
-        repair: Callable[[RepairOptions], AsyncGenerator[RepairUpdate, None]],
+        repair: Callable[[], AsyncGenerator[RepairUpdate, None]],
     ) -> None:
         self._member, self._keyspace, self._shared, self._repair = member, keyspace, shared, repair
         self._stores = Stores(member, keyspace)
         self._turn_seconds = member.config.interval_seconds
-
-    async def catch_up(self, report_progress: Callable[[], None]) -> None:
-        """Repair with one live peer, unless an older member already serves the local store."""
-        if not self._is_first_member():
-            return
-        for _ in range(_PROBE_POLLS_MAX):
-            peers = [views[0] for views in self._stores.list_others(is_up).values()]
-            if not peers:
-                return
-            peer = min(peers, key=get_preference)
-            if peer.alive:
-                break
-            await asyncio.sleep(self._turn_seconds / _PROBE_POLLS_PER_INTERVAL)
-        if problem := await self._try_repair(RepairOptions(peers=(peer.endpoint,)), report_progress):
-            logger.warning("keyspace %s may be behind, because its first repair failed: %s", self._keyspace, problem)
-        self._shared.request_repair()
-
-    def _is_first_member(self) -> bool:
-        for views in self._stores.list_all().values():
-            oldest = min(filter(is_up, views), key=get_identity, default=None)
-            if oldest is not None and oldest.endpoint == self._member.endpoint:
-                return True
-        return False
 
     async def run(self) -> None:
         """Start each repair that is due, unless another member is faster, until the task is cancelled."""
@@ -87,7 +57,7 @@ class RepairTriggers:
                 continue
             # Even the first waits for a turn, in which a store that has just joined announces its own repair.
             await asyncio.sleep((2 * self._find_rank() + 1) * self._turn_seconds)
-            if self._is_due() and (problem := await self._try_repair(RepairOptions(), lambda: None)):
+            if self._is_due() and (problem := await self._try_repair()):
                 logger.warning("the automatic repair of keyspace %s did not complete: %s", self._keyspace, problem)
 
     def _is_due(self) -> bool:
@@ -106,10 +76,10 @@ class RepairTriggers:
                     return member_rank * len(stores) + rotated_rank
         return len(stores)
 
-    async def _try_repair(self, options: RepairOptions, report_progress: Callable[[], None]) -> str:
+    async def _try_repair(self) -> str:
         """Run a repair, and return the reason why it did not complete, or an empty string."""
         try:
-            result = await finish_repair(self._repair(options), report_progress)
+            result = await finish_repair(self._repair())
         except RepairRequestError as error:  # It has not started, but must back off like one that has failed.
             shared = self._shared
             shared.update(shared.status.add_failure(shared.status.create_attempt(shared.get_time()), needs_retry=True))

@@ -17,6 +17,7 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterat
 from typing import Any, Final, TypeVar
 
 from antientropy import limits
+from antientropy.core.prior_rows import PriorRows
 from antientropy.errors import StoreError
 from antientropy.limits import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, CHUNK_ROWS_SENT_MAX, VERSION_MAX
 from antientropy.stores.spool import SpoolRow
@@ -113,19 +114,39 @@ class ApplicationStore:
 
     def __init__(self, keyspace: str, scan: ScanFunction, merge: MergeFunction) -> None:
         self.keyspace: Final = keyspace
+        self.prior_rows: Final = PriorRows()
+        self.may_merge_pushes: Final = asyncio.Event()
+        """Set once a push can no longer pass for a prior row. See rule 7 in ``replicator.filling``."""
+        self._stored_row: SpoolRow | None = None
+        """A row of the last scan, or one that was merged since."""
         self._scan: Callable[[], Any] = scan
         self._merge = merge
         self._merge_lock = asyncio.Lock()
-        self._merge_task: asyncio.Task[Any] | None = None
+        self._merge_task: asyncio.Task[BaseException | None] | None = None
         self._is_stopped = False
 
     async def scan(self, handle_batch: Callable[[list[SpoolRow]], None], count_rows: Callable[[int], None]) -> None:
         """Pass all rows to ``handle_batch`` in a worker thread, or raise ``StoreError``."""
+        loop, is_empty = asyncio.get_running_loop(), True
 
         def consume(rows: Rows) -> None:
+            nonlocal is_empty
             for batch in _encode_batches(rows, count_rows):
+                if is_empty:
+                    is_empty = False
+                    loop.call_soon_threadsafe(self._record_first_rows, batch)
                 handle_batch(batch)
 
+        await self._call_scan(consume)
+        if is_empty:
+            self._record_first_rows([])
+
+    def _record_first_rows(self, rows: list[SpoolRow]) -> None:
+        self.prior_rows.add_scanned(rows)
+        self.may_merge_pushes.set()
+        self._stored_row = rows[0] if rows else None
+
+    async def _call_scan(self, consume: Callable[[Rows], None]) -> None:
         try:
             if not is_async(self._scan):
                 await run_blocking(lambda: consume(self._scan()))  # A cursor may be bound to the thread that opened it.
@@ -143,8 +164,8 @@ class ApplicationStore:
             logger.exception("keyspace %s: scan() failed", self.keyspace)
             raise StoreError(f"scan() raised {error!r:.300} {LOG_HINT}") from None
 
-    async def merge(self, rows: Iterable[SpoolRow]) -> BaseException | None:
-        """Pass rows to ``merge``.
+    async def merge(self, rows: Sequence[SpoolRow]) -> BaseException | None:
+        """Pass one or more rows to ``merge``.
 
         Returns:
             The exception that it has raised, or None.
@@ -156,7 +177,17 @@ class ApplicationStore:
         await self._merge_lock.acquire()
         task = self._merge_task = asyncio.create_task(self._merge_in_time(changes), name=f"merge of {self.keyspace}")
         task.add_done_callback(lambda _: self._merge_lock.release())
-        return await shield_quietly(task)
+        error = await shield_quietly(task)
+        if error is None:
+            self._stored_row = rows[0]
+        return error
+
+    async def is_merge_working(self) -> bool:
+        """Return True if ``merge`` accepts a row that the store already has, which changes nothing."""
+        try:
+            return self._stored_row is not None and await self.merge([self._stored_row]) is None
+        except StoreError:
+            return False
 
     async def _merge_in_time(self, changes: list[tuple[Any, int, Any]]) -> BaseException | None:
         if self._is_stopped:  # The application may have closed its store.

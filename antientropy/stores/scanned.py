@@ -13,9 +13,9 @@ A repair works on the copy, as Cassandra validates a snapshot. These rules hold:
 
 from __future__ import annotations
 
+import asyncio
 import math
 import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -100,6 +100,8 @@ class ScannedStore:
         self._has_failed_check = False
         self._failing_since = math.inf
         self._logged_count = 0
+        self.rejection_count = 0
+        """The number of times that ``merge`` has failed for a single row."""
 
     # --- scanning ---
 
@@ -187,16 +189,19 @@ class ScannedStore:
             self._listener(list_changes(added, replaced))
 
     async def _call_merge(self, rows: list[Row]) -> None:
-        error = await self._application.merge((row.key, row.version, row.value) for row in rows)
+        error = await self._application.merge([(row.key, row.version, row.value) for row in rows])
         if error is None:
             self._failing_since = math.inf
             return
         # A database that is down must not be called once for every row.
-        self._failing_since = min(self._failing_since, time.monotonic())
-        if time.monotonic() - self._failing_since >= MERGE_FAILING_SECONDS_MAX:
+        now = asyncio.get_running_loop().time()
+        self._failing_since = min(self._failing_since, now)
+        if now - self._failing_since >= MERGE_FAILING_SECONDS_MAX:
             logger.error("keyspace %s: merge() keeps failing", self._application.keyspace, exc_info=error)
             key = decode_field(rows[0].key)
             raise StoreError(f"merge() keeps failing, last at the key {key!r}: {error!r:.300} {LOG_HINT}")
+        if len(rows) == 1:
+            self.rejection_count += 1
         self._log_rejection(rows, f"merge() raised {error!r:.300}", error)
         raise RowRejectedError(f"merge() raised {error!r} {LOG_HINT}")
 

@@ -1,7 +1,7 @@
 """Three kinds of application store, and a process that replicates one: python own_stores.py KIND LOCATION [FLAG ...]
 
 The flag ``shared`` names the store after its location, ``automatic`` switches automatic repairs on, and ``crash`` kills
-the process in its first merge.
+the process in its first merge. With ``slow``, each merge takes seconds, until ``speed_up`` is called.
 """
 
 from __future__ import annotations
@@ -82,14 +82,29 @@ STORES: dict[str, Any] = {"dict": DictStore, "sqlite": SqliteStore, "redis": Red
 def main(kind: str, location: str, *flags: str) -> None:
     """Serve the store, and call the functions that stdin names, because a dict cannot be reached otherwise."""
     store, g = STORES[kind](location), Gossiper("stores", shutdown_grace_seconds=30)
+    is_fast = threading.Event()
 
     def commit_and_die(rows: list[Any]) -> None:
         store.merge(rows)
         os.kill(os.getpid(), signal.SIGKILL)
 
+    def merge_replicated(rows: list[Any]) -> None:
+        if "crash" in flags:
+            commit_and_die(rows[::2])
+        store.merge(rows)
+        if "slow" in flags:
+            is_fast.wait(5)
+
+    def speed_up() -> None:
+        is_fast.set()
+
     def write(rows: list[Any]) -> None:
         store.merge(rows)
         replicator.push(rows)
+
+    def deliver(rows: list[Any]) -> None:
+        store.merge(rows)
+        replicator.deliver(rows, timeout_seconds=60)
 
     def is_settled() -> bool:
         shared = replicator._keyspaces.get_service().statuses["kv"]
@@ -101,12 +116,22 @@ def main(kind: str, location: str, *flags: str) -> None:
         g,
         "kv",
         store.scan,
-        (lambda rows: commit_and_die(rows[::2])) if "crash" in flags else store.merge,
+        merge_replicated,
         store=location if "shared" in flags else None,
         interval_seconds=3600 if "automatic" in flags else None,
     )
     functions = {
-        function.__name__: function for function in (store.scan, store.merge, write, commit_and_die, is_settled)
+        function.__name__: function
+        for function in (
+            store.scan,
+            store.merge,
+            write,
+            deliver,
+            speed_up,
+            commit_and_die,
+            is_settled,
+            g.not_ready_reason,
+        )
     }
     g.start()  # The exit of the interpreter must stop it.
     print(g.endpoint, flush=True)  # noqa: T201 - the protocol

@@ -40,7 +40,7 @@ class Store:
         self.scanned_at.append(self._clock())
         return self.scan()
 
-    def _merge(self, rows: list[Any]) -> None:
+    def _merge(self, rows: list[Any]) -> Any:
         self.merge(rows)
 
     def list_rows(self) -> list[Any]:
@@ -51,6 +51,13 @@ class Store:
             self.received.append(key)
             if key not in self.rows or version > self.rows[key][0]:
                 self.rows[key] = version, value
+
+    def reject(self, is_invalid: Callable[[Any], bool]) -> None:
+        """Let ``merge`` fail as a whole if it gets an invalid key, as a transaction does."""
+        self.merge = lambda rows: fail() if any(is_invalid(row[0]) for row in rows) else self.store_rows(rows)
+
+    def is_ready(self) -> bool:
+        return not self.member.not_ready_reason()
 
     def put(self, key: Any, version: int = 1, value: Any = "v", *, member: AsyncGossiper | None = None) -> None:
         self.rows[key] = version, value
@@ -68,6 +75,21 @@ async def start(cluster: MemoryCluster, *contents: Rows, interval_seconds: float
         await cluster.start_node(setup=store.attach)
     await cluster.converged()
     return stores
+
+
+class SlowStore(Store):
+    """A store whose ``scan`` takes ``scan_seconds`` after it has read the rows, and whose ``merge`` can be slow too."""
+
+    scan_seconds = merge_seconds = 0.0
+
+    async def _scan(self) -> Any:
+        rows = super()._scan()
+        await asyncio.sleep(self.scan_seconds)
+        return rows
+
+    async def _merge(self, rows: list[Any]) -> None:
+        await asyncio.sleep(self.merge_seconds)
+        self.merge(rows)
 
 
 def in_cluster(scenario: Scenario) -> None:

@@ -40,7 +40,7 @@ from antientropy.repair.coordinator.scans import ScanClient
 from antientropy.repair.coordinator.session import RepairSession, SessionResult
 from antientropy.repair.history import RepairedRange, RepairHistory
 from antientropy.repair.membership import SelectedRange, describe_ring_change
-from antientropy.repair.models import RepairFault, RepairInfo, RepairState, RepairUpdate
+from antientropy.repair.models import RepairFault, RepairInfo, RepairState, RepairUpdate, RowFault
 from antientropy.replica.watermarks import compute_repair_version
 
 RepairedCallback = Callable[[Sequence[SelectedRange]], Awaitable[None]]
@@ -95,6 +95,8 @@ class RepairCoordinator:
         """The replicas that are excluded from the remaining ranges, with the reason for each."""
         self._faults: dict[str, list[TokenRange]] = {}
         """The ranges that may still be out of sync, by reason."""
+        self._row_faults: set[str] = set()
+        """The reasons that report skipped rows."""
         self._stale_errors: dict[str, StaleReplicaError] = {}
         """The error behind each fault that a stale replica has caused, by reason."""
         self._skipped_replicas: dict[str, str] = {}
@@ -378,6 +380,7 @@ class RepairCoordinator:
             if endpoint not in outcome.unresponsive_peers:
                 self._record_peer_fault(selection, endpoint, reason)
         self._stale_errors |= {str(error): error for error in outcome.stale_peers.values()}
+        self._row_faults.update(outcome.skipped_rows)
         for reason in outcome.skipped_rows:
             self._record_fault(selection, reason)
         if not outcome.final_step.complete and not outcome.skipped_rows:
@@ -461,7 +464,8 @@ class RepairCoordinator:
         options, repaired_ranges = self.context.options, [selection.token_range for selection in self.context.ranges]
         faults = [RepairFault(f"{endpoint} {reason}") for endpoint, reason in self._failed_peers.items()]
         for reason, ranges in self._faults.items():
-            fault = RepairFault(reason, tuple(sorted(ranges)))
+            fault_type = RowFault if reason in self._row_faults else RepairFault
+            fault = fault_type(reason, tuple(sorted(ranges)))
             if (error := self._stale_errors.get(reason)) is not None:
                 fault = replace(fault, stale_endpoint=error.stale_endpoint, purged_endpoint=error.purged_endpoint)
             faults.append(fault)

@@ -177,17 +177,18 @@ def test_first_member_has_the_rows_of_one_peer_when_it_is_ready() -> None:
 
 
 @pytest.mark.parametrize(("seconds_per_batch", "start_seconds"), [(1.5, 10), (20, 2)])
-def test_start_waits_within_its_limits_and_other_members_do_not(seconds_per_batch: float, start_seconds: int) -> None:
+def test_start_of_each_worker_waits_within_its_limits(seconds_per_batch: float, start_seconds: int) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         (a,), new, clock = await start_settled(cluster, 1), Store({}), asyncio.get_running_loop().time
-        a.rows = {number: (1, bytes(400_000)) for number in range(20 if start_seconds == 10 else 2)}
+        a.rows = {number: (1, bytes(400_000)) for number in range(60 if start_seconds == 10 else 2)}
         started_at = clock()
         first = await cluster.start_node(setup=lambda g: attach_slow_store(g, new, seconds_per_batch), wait=False)
         assert clock() - started_at == pytest.approx(start_seconds, abs=0.5)
         second = await cluster.start_node(setup=lambda g: attach_slow_store(g, new, 0), wait=False)
-        assert (second.not_ready_reason(), "repairing" in first.not_ready_reason()) == ("", True)
-        await cluster.wait_until(lambda: not first.not_ready_reason())
+        assert clock() - started_at < 2 * start_seconds + 0.5
+        assert a.member.endpoint in second.not_ready_reason() == first.not_ready_reason()
+        await cluster.wait_until(lambda: not second.not_ready_reason())
         assert (new.rows, len(a.scanned_at)) == (a.rows, 1)
 
 
@@ -201,15 +202,16 @@ def test_due_repair_waits_for_the_first_repair_of_a_store() -> None:
         assert new.rows == a.rows
 
 
-def test_failed_first_repair_is_logged_and_the_member_is_ready(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_first_repair_is_logged_and_repeated_until_the_member_is_ready(caplog: pytest.LogCaptureFixture) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         (a,), new = await start_settled(cluster, 1), Store({}, HOUR)
         a.rows, a.scan = number_rows(1), break_off
         member = await cluster.start_node(setup=new.attach, wait=False)
-        assert (member.not_ready_reason(), "may be behind" in caplog.text) == ("", True)
+        assert (bool(member.not_ready_reason()), "cursor lost" in caplog.text) == (True, True)
         a.scan = a.list_rows
-        await cluster.wait_until(lambda: new.rows == a.rows, timeout_seconds=60)
+        await cluster.wait_until(lambda: not member.not_ready_reason())
+        assert new.rows == a.rows
 
 
 def test_first_repair_follows_a_late_join() -> None:
@@ -230,7 +232,7 @@ def test_first_repair_follows_a_late_join() -> None:
 
 @pytest.mark.parametrize("fault", ["network", "database", "full queue", "blocked loop"])
 def test_missed_push_is_repaired_within_a_minute(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("antientropy.replicator.pushes.QUEUED_BYTES_MAX", 10_000)
+    monkeypatch.setattr("antientropy.replicator.pushes.QUEUED_BYTES_MAX", 10_000)  # The hints must not suffice.
 
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -283,6 +285,7 @@ def test_push_that_is_missed_during_a_repair_gets_another() -> None:
         await asyncio.sleep(1)
         a.merge = fail
         b.put("key")
+        b.rows["without a hint"] = 1, "v"
         await repair
         a.merge = a.store_rows
         await cluster.wait_until(lambda: a.rows == b.rows, timeout_seconds=40)
@@ -293,6 +296,7 @@ def test_outage_under_constant_writes_backs_off_and_is_repaired_soon_after_its_e
     async def _(cluster: MemoryCluster) -> None:
         a, b = await start_settled(cluster, 2)
         b.merge = b.scan = fail
+        a.rows["unpushed"] = 1, "v"  # Hints bring the other rows.
         for number in range(50):
             a.put(number)
             await asyncio.sleep(5)
@@ -311,7 +315,8 @@ def test_missed_push_does_not_wait_for_the_backoff_of_a_conflict() -> None:
             await a.repair(RepairState.PARTIAL)
         await asyncio.sleep(40)
         b.merge = b.scan = fail
-        a.put("key")
+        a.put("pushed")
+        a.rows["key"] = 1, "v"  # No hint brings this row.
         await asyncio.sleep(10)  # The first repair after the miss fails too.
         b.merge, b.scan = b.store_rows, b.list_rows
         await cluster.wait_until(lambda: "key" in b.rows, timeout_seconds=40)
@@ -327,7 +332,7 @@ def test_later_pushes_to_a_store_that_was_repaired_are_judged_afresh() -> None:
             await asyncio.sleep(2.5)
             b.merge = b.store_rows
             await cluster.wait_until(lambda: a.rows == b.rows, timeout_seconds=40)
-        await asyncio.sleep(1)
+        await asyncio.sleep(70)  # The hints have arrived before the repairs.
         scan_count = count_scans([a, b])
         a.put("delivered")
         await asyncio.sleep(70)
@@ -341,6 +346,7 @@ def test_push_that_a_worker_has_missed_in_isolation_outlasts_an_earlier_repair()
         cluster.network.hang(b.member.endpoint)
         await cluster.wait_until(lambda: bool(a.scanned_at))
         b.put("key")
+        b.rows["without a hint"] = 1, "v"
         await asyncio.sleep(25)
         cluster.network.resume(b.member.endpoint)
         assert a.rows == {}

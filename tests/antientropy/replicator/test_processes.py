@@ -7,6 +7,7 @@ import itertools
 import json
 import os
 import re
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -319,7 +320,7 @@ def test_toy_store_works_as_the_guide_shows(host: Host, eventually: Callable[...
     example = EXAMPLES / "toy_store.py"
     code = find_code_blocks("own-store.md")[0]
     assert example.read_text().endswith(code)
-    assert len(list(filter(None, code.splitlines()))) <= 26
+    assert len(list(filter(None, code.splitlines()))) <= 35
     host.use_default_ports()
     host.target = ["--cluster", "toy"]
     nodes = [host.start(example) for _ in range(2)]
@@ -334,6 +335,45 @@ def test_toy_store_works_as_the_guide_shows(host: Host, eventually: Callable[...
     writer.popen.stdin.write("delete city\n")
     writer.stop()
     assert [node.send("get city") for node in nodes] == ["None"] * 2
+
+
+def test_toy_store_greets_explains_itself_and_ends_at_ctrl_c(host: Host) -> None:
+    node = host.start(EXAMPLES / "toy_store.py")
+    assert node.send("put city New York\nhelp\nget city") == "New York"
+    node.popen.send_signal(signal.SIGINT)
+    assert node.popen.wait(WAIT_SECONDS) == 0
+    errors = node.popen.stderr.read()
+    assert (errors.count("put KEY VALUE"), "at 127.0.0.1:" in errors, "Traceback" in errors) == (2, True, False)
+
+
+@pytest.mark.timeout(400)
+def test_overlapping_rollout_keeps_all_rows(host: Host, eventually: Callable[..., None]) -> None:
+    rows = [[f"key{number:05}", 1, "v"] for number in range(50_000)]
+    old, endpoints = host.start_workers("dict", ["", ""], "automatic")
+    for node in old:
+        wait_until(lambda: node.send('["not_ready_reason"]') == '""')  # noqa: B023 - called in this iteration
+    for node in old:
+        node.merge(rows)
+    new = host.start(own_stores.__file__, "dict", "", "automatic", "slow")
+    new.send()
+    wait_until(new.scan)
+    reason = new.send('["not_ready_reason"]')
+    source, other = old if endpoints[0] in reason else reversed(old)
+    source.stop()
+    assert len(new.scan()) < len(rows)
+    new.send('["speed_up"]')
+    eventually(lambda: new.send('["not_ready_reason"]') == '""', "the new store is ready", 300)
+    other.stop()
+    assert sorted(new.scan()) == rows
+
+
+def test_killed_writer_loses_no_acknowledged_write(host: Host) -> None:
+    (writer, other), _ = host.start_workers("dict", ["", ""])
+    rows = [[number, 1, "v"] for number in range(200)]
+    commands = [*(["deliver", [row]] for row in rows), ["commit_and_die", []]]
+    writer.send("\n".join(map(json.dumps, commands)))
+    assert writer.popen.wait(WAIT_SECONDS) == -signal.SIGKILL
+    assert sorted(other.scan()) == rows
 
 
 def test_nodetool_operates_existing_sqlite_tables(host: Host, tmp_path: Path) -> None:

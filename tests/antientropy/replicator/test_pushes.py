@@ -104,7 +104,7 @@ def test_short_failure_is_retried_and_a_longer_one_is_counted_and_logged(caplog:
             await asyncio.sleep(seconds)
             b.merge = b.store_rows
             await asyncio.sleep(5)
-            assert (len(b.rows), count_misses(a), caplog.text.count("has missed")) == (1, miss_count, miss_count)
+            assert (b.rows, count_misses(a), caplog.text.count("has missed")) == (a.rows, miss_count, miss_count)
         assert caplog.text.count("Traceback") == 1
         assert "outage" in caplog.records[-1].getMessage()
 
@@ -224,7 +224,7 @@ def test_merge_that_hangs_is_abandoned() -> None:
         for key in "hangs", "later":
             a.put(key)
             await asyncio.sleep(125)
-        assert keys == ["hangs", "later"]
+        assert keys == ["hangs", "hangs", "later"]
 
 
 @pytest.mark.parametrize(("merge_seconds", "expected"), [(1, ["begin", "commit"]), (4, ["begin"])])

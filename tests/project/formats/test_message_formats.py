@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterable, Iterator
 from importlib import import_module
 from typing import Any
@@ -23,7 +24,8 @@ from antientropy.core.tokens import ALL_TOKENS, BUCKETS, TokenSet
 from antientropy.map.table import MapTable, encode_entries, encode_key
 from antientropy.repair.rpc import codec
 from antientropy.replica.indexed import Replica
-from antientropy.replicator.replicas import Stores
+from antientropy.replicator.calls import fetch_description
+from antientropy.replicator.replicas import Mark, Stores
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper
 from gossiper.coordination.jobs.records import Outcome
@@ -213,7 +215,7 @@ def test_push_of_a_replicator() -> None:
         return ""
 
     def imitate_store(member: AsyncGossiper) -> None:
-        Stores(member, "kv").offer("other")
+        Stores(member, "kv").offer("other", Mark.UNKNOWN)
         member.handler(handler)(record)
 
     @in_cluster
@@ -230,6 +232,18 @@ def test_push_of_a_replicator() -> None:
             arguments = [decode_value(bytes.fromhex(text)) for text in sample["push"].split()]
             assert await peer.call(member.endpoint, handler, *arguments) == ""
             assert store.rows == rows
+
+
+def test_mark_and_description_of_a_replicator() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        member = await cluster.start_node(setup=Store({}, 3600).attach)
+        reply = await member.call(member.endpoint, "replicator/kv/describe", A, GENERATION)
+        written = select_metadata(member, "FILLED_") | {"marks": ",".join(mark.value for mark in Mark)}
+        written["description"] = json.dumps(reply | {"generation": GENERATION, "wait_reason": "text"})
+        with check_values("replicator_filling", written) as sample:
+            member.handler("replicator/sample/describe")(lambda *_: json.loads(sample["description"]) | {"later": 1})
+            assert (await fetch_description(member, "sample", member.endpoint, 1)).is_filled
 
 
 def test_calls_of_a_shared_map() -> None:

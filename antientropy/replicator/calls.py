@@ -1,0 +1,128 @@
+"""Defines the two direct calls between the replicators of a keyspace.
+
+``push`` carries rows: a list of their versions, then their keys, then their values. The reply is an empty string if
+``merge`` has accepted all of them, and otherwise the reason. ``describe`` returns a :class:`Description`. Members of
+0.1.0 have only ``push``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple, get_type_hints
+
+from antientropy.errors import StoreError
+from antientropy.limits import KEY_BYTES_MAX, NO_PROGRESS_SECONDS_MAX, VALUE_BYTES_MAX
+from antientropy.stores.application import LOG_HINT, ApplicationStore, decode_field, encode_row
+from antientropy.stores.spool import SpoolRow
+from gossiper import AsyncGossiper, CallError, GossipError
+from peerkit.logs import LogLimiter, get_logger
+
+logger = get_logger(__name__)
+
+#: The start of the reply to a push whose ``merge`` has raised an exception. Only then can a row be the cause.
+MERGE_ERROR_PREFIX: Final = "merge() raised"
+#: The deadline of a push, which outlasts the receiver's limit for ``merge``.
+_PUSH_SECONDS_MAX: Final = NO_PROGRESS_SECONDS_MAX + 5
+
+
+class Description(NamedTuple):
+    """The current state of a member's replicator. Gossip may lag behind it, and outlasts a crash."""
+
+    generation: int
+    is_filled: bool
+    had_rows: bool | None = None
+    """Whether the store had rows before its first worker started, or None if that is not known yet."""
+    wait_reason: str = ""
+    """The reason why the store is not filled."""
+    progress: int = 0
+    """A number that grows while the store is being filled."""
+    knows_caller: bool = True
+    """Whether this member's pushes go to the store of the caller."""
+    is_merging: bool = False
+    """Whether this member is handling a push."""
+
+
+_DESCRIPTION_TYPES: Final = get_type_hints(Description)
+
+
+def encode_pushed_row(row: Any) -> SpoolRow:
+    """Return the encoding of a row that a repair could send too, or raise ``ValueError``."""
+    key, version, value = encode_row(row)
+    if len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
+        raise ValueError(
+            f"invalid row for the key {decode_field(key)!r:.200}: expected a key of at most {KEY_BYTES_MAX - 1} bytes "
+            f"and a value of less than {VALUE_BYTES_MAX:,}, got {len(key) - 1:,} and {len(value[1:]):,}"
+        )
+    return key, version, value
+
+
+def build_handler_name(keyspace: str, call: str) -> str:
+    """Return the name of the handler of ``push`` or ``describe``."""
+    return f"replicator/{keyspace}/{call}"
+
+
+async def send_push(member: AsyncGossiper, keyspace: str, endpoint: str, rows: Iterable[SpoolRow]) -> str:
+    """Send rows, and return the reason why they may not have been merged, or an empty string."""
+    name, (keys, versions, values) = build_handler_name(keyspace, "push"), zip(*rows, strict=True)
+    try:
+        return str(await member.call(endpoint, name, list(versions), *keys, *values, timeout_seconds=_PUSH_SECONDS_MAX))
+    except CallError as error:
+        return str(error)
+
+
+async def is_receiving(member: AsyncGossiper, keyspace: str, endpoint: str) -> bool:
+    """Return True if the replicator at ``endpoint`` accepts a push without rows."""
+    try:
+        await member.call(endpoint, build_handler_name(keyspace, "push"), [])
+    except GossipError:
+        return False
+    return True
+
+
+async def fetch_description(member: AsyncGossiper, keyspace: str, endpoint: str, timeout_seconds: float) -> Description:
+    """Return the state of the replicator at ``endpoint``, or raise ``CallError``. Unknown fields are ignored."""
+    name = build_handler_name(keyspace, "describe")
+    reply = await member.call(endpoint, name, member.endpoint, member.generation, timeout_seconds=timeout_seconds)
+    for field, kind in _DESCRIPTION_TYPES.items():
+        if not isinstance(reply, dict) or not isinstance(reply.get(field), kind):
+            raise CallError(endpoint, f"{endpoint} sent a description without a valid {field}")
+    return Description(*map(reply.get, Description._fields))
+
+
+class PushReceiver:
+    """The handler that passes the pushed rows of one keyspace to the application.
+
+    Attributes:
+        call_count: The number of pushes in progress.
+    """
+
+    def __init__(self, application: ApplicationStore) -> None:
+        self.call_count = 0
+        self._application = application
+        self._log_limiter = LogLimiter()
+
+    async def __call__(self, versions: list[int], *fields: bytes) -> str:
+        """Merge rows, whose keys precede their values in ``fields``. Return the reason for a failure, if any."""
+        newest: dict[bytes, SpoolRow] = {}
+        for key, version, value in zip(fields[: len(versions)], versions, fields[len(versions) :], strict=True):
+            row = encode_pushed_row((decode_field(key), version, decode_field(value)))
+            # A repair never passes a key twice, and PostgreSQL rejects an upsert that does.
+            if key not in newest or version > newest[key][1]:
+                newest[key] = row
+        if not newest:
+            return ""
+        self.call_count += 1
+        try:
+            await self._application.may_merge_pushes.wait()
+            self._application.prior_rows.add_pushed(newest.values())
+            error = await self._application.merge(list(newest.values()))
+        except StoreError as failure:
+            return str(failure)
+        finally:
+            self.call_count -= 1
+        if error is None:
+            return ""
+        # As an exception, an outage of the database would log a traceback for every write.
+        if self._log_limiter.acquire(type(error).__name__) is not None:
+            logger.error("keyspace %s: merge() failed for pushed rows", self._application.keyspace, exc_info=error)
+        return f"{MERGE_ERROR_PREFIX} {error!r:.300} {LOG_HINT}"

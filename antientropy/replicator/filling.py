@@ -1,0 +1,291 @@
+"""Fills a store when its replicator starts, and keeps the member from being ready until then.
+
+A rollout stops the old stores once the new ones are ready, so a store that is ready too soon loses the rows for good.
+Each member gossips a :class:`~antientropy.replicator.replicas.Mark`. A *copy* is a repair with one other store, the
+*source*. These rules hold:
+
+1. The sources are the filled stores. If there is none, any store may have rows, and is a source.
+2. A store that had no rows keeps trying, with backoff, while a filled store is up or has been down only briefly.
+3. In any other case, a store gives up after a few sources, so that a broken peer cannot keep it out of service.
+4. A copy counts only if its source has not restarted meanwhile, because the source may have lost its rows.
+5. A copy may skip single rows. An outage of the local database also skips rows, so ``merge`` must accept another row
+   afterward, and a second copy must do no better.
+6. The oldest worker of a store copies, and the others adopt its state. If any of them has found no rows, it had none.
+7. Workers merge no push until they know whether their store had rows, or each could take the other's for old ones.
+8. A copy starts once the other members push to this store. One that stopped before it knew of the store could
+   otherwise send its last rows only to the source, after the scan.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from antientropy.errors import RepairError, StoreError
+from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate, RowFault
+from antientropy.replicator.calls import Description, fetch_description, is_receiving
+from antientropy.replicator.replicas import Mark, Stores, get_identity, get_preference, is_up
+from antientropy.replicator.service import ReplicatorService
+from antientropy.replicator.triggers import finish_repair
+from gossiper import CallError, EndpointView, GossipError, UnknownHandlerError
+from peerkit.logs import get_logger
+
+logger = get_logger(__name__)
+
+#: How long a new store waits for a filled one that is down, which is enough for a restart.
+DOWN_SECONDS_MAX: Final = 120.0
+#: The number of sources after which rule 3 gives up.
+_SOURCES_MAX: Final = 3
+#: The bounds of the delay before a source is tried again. Each attempt scans both stores.
+_BACKOFF_SECONDS_MIN: Final = 2.0
+_BACKOFF_SECONDS_MAX: Final = 60.0
+#: Rejected rows count as single ones up to this number, or up to this share of the stored rows.
+_REJECTED_ROWS_MAX: Final = 10
+_REJECTED_SHARE_MAX: Final = 0.1
+#: The time for which a peer that does not reply may delay a start.
+_SURVEY_SECONDS: Final = 1.0
+#: The deadline for the reply by rule 4, without which the whole copy is repeated.
+_CONFIRM_SECONDS: Final = 10.0
+#: The bounds of the time between two checks of the peers. Most waits are over within milliseconds.
+_POLL_SECONDS_MIN: Final = 0.05
+_POLL_SECONDS_MAX: Final = 1.0
+
+
+@dataclass(slots=True)
+class _Backoff:
+    """The delay for a source that has failed."""
+
+    seconds: float = 0.0
+    ends_at: float = 0.0
+
+
+class Filler:
+    """Fills the local store of one keyspace. The member is not ready from the creation of this object to :meth:`close`.
+
+    Args:
+        service: The repair service, which must have the status of the keyspace.
+        keyspace: The name of the keyspace.
+    """
+
+    def __init__(self, service: ReplicatorService, keyspace: str) -> None:
+        self._service, self._keyspace = service, keyspace
+        self._application, self._shared = service.applications[keyspace], service.statuses[keyspace]
+        self._member, self._prior_rows = self._shared.member, self._application.prior_rows
+        self._stores = Stores(self._member, keyspace)
+        self._clock = asyncio.get_running_loop().time
+        self._is_filled = self._has_followed = False
+        self._backoffs: dict[str, _Backoff] = {}
+        self._down_since: dict[tuple[int, str], float | None] = {}
+        """The time since which each filled member has been down, or None while it is up."""
+        self._withheld, self._wait_reason, self._progress = ExitStack(), "", 0
+        self._set_wait_reason(f"repairing the keyspace {keyspace}")
+
+    def describe(self) -> Description:
+        """Return the state of the store for a peer."""
+        generation = self._member.generation
+        return Description(generation, self._is_filled, self._prior_rows.exist, self._wait_reason, self._progress)
+
+    async def run(self) -> None:
+        """Return once the store is filled. The member must have joined."""
+        poll_seconds = _POLL_SECONDS_MIN
+        while not await self._try_to_fill():
+            await asyncio.sleep(poll_seconds)
+            poll_seconds = min(1.2 * poll_seconds, _POLL_SECONDS_MAX)
+        self._is_filled = True
+        with suppress(GossipError):  # Peers also ask a member whose mark says that it is filling.
+            await self._member.publish({self._stores.mark_key: Mark.FILLED.value})
+
+    def close(self) -> None:
+        """Stop withholding readiness and pushes."""
+        self._conclude(had_rows=bool(self._prior_rows.exist))
+        self._withheld.close()
+
+    def _conclude(self, *, had_rows: bool) -> None:
+        self._prior_rows.conclude(exist=had_rows)
+        self._application.may_merge_pushes.set()
+
+    def _set_wait_reason(self, reason: str) -> None:
+        if reason != self._wait_reason:
+            with self._withheld.pop_all():  # The old reason ends last, so that the member is not ready in between.
+                self._report_progress = self._withheld.enter_context(self._member.withhold_readiness(reason))
+            self._wait_reason = reason
+
+    def _set_progress(self, progress: int) -> None:
+        if progress != self._progress:
+            self._progress = progress
+            self._report_progress()
+
+    # --- the other workers of the store ---
+
+    async def _try_to_fill(self) -> bool:
+        """Take one step by rule 6, and return True if the store is filled."""
+        workers = self._stores.list_other_workers()
+        # The mark of a worker is not enough, because the worker may have crashed and taken the rows with it.
+        replies = await self._describe_all(workers, _SURVEY_SECONDS)
+        if any(reply.is_filled for reply in replies.values()):
+            return True
+        if answers := [reply.had_rows for reply in replies.values() if reply.had_rows is not None]:
+            self._conclude(had_rows=all(answers) and self._prior_rows.exist is not False)
+        filling = [get_identity(view) for view in workers if self._stores.get_mark(view) is Mark.FILLING]
+        _, oldest = min([(self._member.generation, self._member.endpoint), *filling])
+        if oldest == self._member.endpoint:
+            if self._has_followed and self._prior_rows.exist is None:
+                self._conclude(had_rows=False)  # Any rows may come from the worker that has ended.
+            return await self._try_next_source()
+        if oldest in replies:
+            self._has_followed = True
+            self._set_wait_reason(replies[oldest].wait_reason)
+            self._set_progress(replies[oldest].progress)
+        return False
+
+    # --- choosing a source ---
+
+    async def _try_next_source(self) -> bool:
+        """Take one step by rules 1 to 3, and return True if the store is filled."""
+        peers = self._stores.list_peers()
+        filled = await self._find_filled(peers)
+        sources = {name: views for name, views in (filled or peers).items() if any(map(is_up, views))}
+        untried = sources.keys() - self._backoffs.keys()
+        has_tried_enough = not untried or len(self._backoffs) >= _SOURCES_MAX
+        if has_tried_enough and (not filled or await self._has_prior_rows()):
+            if self._down_since or self._backoffs:  # Otherwise this is the first store of a new cluster.
+                logger.warning("keyspace %s may be behind, because no other store could be copied", self._keyspace)
+            return True
+        if not sources:
+            self._set_wait_reason(
+                f"waiting up to {DOWN_SECONDS_MAX:g} s to copy the keyspace {self._keyspace} from {min(filled)}, which "
+                "is down; start it, or run `nodetool removenode` to end the wait without its rows"
+            )
+            return False
+        ends_at = {name: self._backoffs.get(name, _Backoff()).ends_at for name in sources}
+        due = [name for name, views in sources.items() if views[0].alive and ends_at[name] <= self._clock()]
+        if not due:
+            return False
+        name = min(due, key=lambda name: (ends_at[name], get_preference(sources[name][0])))
+        return await self._try_source(name, sources[name])
+
+    async def _find_filled(self, peers: dict[str, list[EndpointView]]) -> dict[str, list[EndpointView]]:
+        """Return the filled members of each other store that are up, or have been down only briefly."""
+        # The mark of a new store may arrive later than the stop of the store that it has replaced.
+        unmarked = [view for views in peers.values() for view in views if self._stores.get_mark(view) is Mark.FILLING]
+        replies = await self._describe_all(unmarked, _SURVEY_SECONDS)
+        filled = defaultdict(list)
+        for name, views in peers.items():
+            for view in views:
+                reply = replies.get(view.endpoint)
+                is_filled = reply.is_filled if reply else self._stores.get_mark(view) is Mark.FILLED
+                if is_filled and self._measure_down_seconds(view) < DOWN_SECONDS_MAX:
+                    filled[name].append(view)
+        return filled
+
+    def _measure_down_seconds(self, view: EndpointView) -> float:
+        identity, now = get_identity(view), self._clock()
+        if is_up(view):
+            self._down_since[identity] = None
+            return 0.0
+        # Clocks may differ, so the time of the conviction counts only for a member that this one has never seen up.
+        if identity not in self._down_since and view.convicted_at:
+            self._down_since[identity] = now - max(0.0, self._member.environment.wall_clock() - view.convicted_at)
+        down_since = self._down_since[identity] = self._down_since.get(identity) or now
+        return now - down_since
+
+    async def _has_prior_rows(self) -> bool:
+        if self._prior_rows.exist is None:  # No copy has scanned the store.
+            try:
+                await self._application.scan(lambda _: None, lambda _: None)
+            except StoreError:
+                self._conclude(had_rows=False)
+        return bool(self._prior_rows.exist)
+
+    # --- copying ---
+
+    async def _try_source(self, name: str, views: list[EndpointView]) -> bool:
+        self._set_wait_reason(
+            f"repairing the keyspace {self._keyspace} from the store {name}; if that store is broken, stopping it ends "
+            "the wait for its rows"
+        )
+        await self._wait_until_known()
+        try:
+            problem = await self._copy(views[0].endpoint, is_retry=name in self._backoffs)
+        except RepairError as error:
+            problem = str(error)
+        if not problem and not await self._is_any_running(views):
+            problem = "it has stopped or restarted"
+        if not problem or not self._backoffs:  # A request for each retry would end the backoff of the repairs.
+            self._shared.request_repair()
+        if problem:
+            logger.warning("keyspace %s: cannot copy the rows of the store %s: %s", self._keyspace, name, problem)
+            seconds = min(
+                max(2 * self._backoffs.get(name, _Backoff()).seconds, _BACKOFF_SECONDS_MIN), _BACKOFF_SECONDS_MAX
+            )
+            self._backoffs[name] = _Backoff(seconds, self._clock() + seconds)
+        return not problem
+
+    async def _copy(self, endpoint: str, *, is_retry: bool) -> str:
+        """Copy by rule 5, and return the reason why that has not filled the store, or an empty string."""
+
+        def report_progress(update: RepairUpdate) -> None:
+            if not is_retry or update.statistics.rows_optimal:  # Failing again must not prolong start().
+                self._set_progress(self._progress + 1)
+
+        store, previous_count = self._service.scanned_stores[self._keyspace], math.inf
+        while True:  # The number of rejected rows falls with each pass.
+            count_before = store.rejection_count
+            updates = self._service.repair(self._keyspace, RepairOptions(peers=(endpoint,)))
+            result = await finish_repair(updates, report_progress)
+            if result.state is RepairState.COMPLETED:
+                return ""
+            has_only_skipped_rows = all(isinstance(fault, RowFault) for fault in result.faults)
+            if result.state is not RepairState.PARTIAL or not has_only_skipped_rows:
+                return result.message
+            rejected_count = store.rejection_count - count_before
+            count_max = max(min(_REJECTED_ROWS_MAX, store.row_count), _REJECTED_SHARE_MAX * store.row_count)
+            if rejected_count and (rejected_count > count_max or not await self._application.is_merge_working()):
+                return result.message
+            if rejected_count >= previous_count:
+                logger.warning("keyspace %s is filled, except for single rows: %s", self._keyspace, result.message)
+                return ""
+            previous_count = rejected_count
+
+    # --- requests to peers ---
+
+    async def _wait_until_known(self) -> None:
+        """Apply rule 8, as far as the peers reply in time."""
+        views = [view for views in self._stores.list_peers().values() for view in views]
+        deadline = self._clock() + _SURVEY_SECONDS
+        while (seconds := deadline - self._clock()) > 0:
+            replies = await self._describe_all(views, seconds)
+            views = [view for view in views if view.endpoint in replies and not replies[view.endpoint].knows_caller]
+            if not views:
+                return
+            await asyncio.sleep(_POLL_SECONDS_MIN)
+
+    async def _is_any_running(self, views: list[EndpointView]) -> bool:
+        """Apply rule 4."""
+        for view in views:
+            if await self._describe(view, _CONFIRM_SECONDS):
+                return True
+        return False
+
+    async def _describe_all(self, views: Iterable[EndpointView], seconds: float) -> dict[str, Description]:
+        up_views = list(filter(is_up, views))
+        replies = await asyncio.gather(*(self._describe(view, seconds) for view in up_views))
+        return {view.endpoint: reply for view, reply in zip(up_views, replies, strict=True) if reply}
+
+    async def _describe(self, view: EndpointView, seconds: float) -> Description | None:
+        """Return the state of a member, or None if that generation of it does not reply."""
+        try:
+            reply = await fetch_description(self._member, self._keyspace, view.endpoint, seconds)
+        except UnknownHandlerError:  # The member runs 0.1.0, or is starting or stopping.
+            current = self._member.member(view.endpoint)
+            if current is None or not await is_receiving(self._member, self._keyspace, view.endpoint):
+                return None
+            reply = Description(current.generation, self._stores.get_mark(current) is Mark.FILLED)
+        except CallError:
+            return None
+        return reply if reply.generation == view.generation else None

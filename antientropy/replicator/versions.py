@@ -1,0 +1,39 @@
+"""Chooses the versions of an application's writes."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from typing import Final
+
+from antientropy.limits import VERSION_MAX
+
+#: The largest step above a stored version, in nanoseconds.
+_STEP_MAX: Final = 65_536
+
+
+def next_version(stored: int | None) -> int:
+    """Return the version for a write to a row of a :class:`Replicator`.
+
+    This is normally the current time. If the stored version comes from a clock that is ahead, the result exceeds it by
+    a random step. Two writers then choose the same version, which no repair can resolve, only once in 65,536 times.
+
+    Args:
+        stored: The version that the local store has for the key, or None or 0 if it has none.
+
+    Returns:
+        A version above ``stored``, in nanoseconds since the Unix epoch.
+
+    Raises:
+        ValueError: ``stored`` is not a version, or is too close to 2**64 to be exceeded.
+
+    Example:
+        >>> from antientropy import next_version
+        >>> first = next_version(None)
+        >>> next_version(first) > first
+        True
+    """
+    if stored is not None and (type(stored) is not int or not 0 <= stored <= VERSION_MAX - _STEP_MAX):
+        raise ValueError(f"stored must be None or an int from 0 to {VERSION_MAX - _STEP_MAX}, got {stored!r:.100}")
+    # The module random would give the same steps to all processes of an application that seeds it.
+    return max(time.time_ns(), (stored or 0) + 1 + secrets.randbelow(_STEP_MAX))

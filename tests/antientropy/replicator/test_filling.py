@@ -1,0 +1,240 @@
+"""Tests when a store that starts is ready, on dicts in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from replicated_dicts import HOUR, Rows, SlowStore, Store, count_scans, fail, in_cluster, number_rows
+
+from antientropy.gossip import build_gossip_key
+from gossiper import AsyncGossiper, JoinError
+from gossiper.testing import MemoryCluster
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
+
+pytestmark = pytest.mark.slow
+
+ROWS = number_rows(50)
+OWN_ROWS: Rows = {"own": (1, "v")}
+MARK_KEY = build_gossip_key("FILLED_", "kv")
+
+
+async def start_filled(cluster: MemoryCluster, count: int, rows: Rows = ROWS) -> list[SlowStore]:
+    """Start stores, and complete a repair, so that no other can fill a new store in the next 30 seconds."""
+    stores = [SlowStore(rows, HOUR) for _ in range(count)]
+    for store in stores:
+        await cluster.start_node(setup=store.attach)
+    await cluster.converged()
+    await stores[0].repair()
+    for store in stores:
+        store.scanned_at.clear()
+    return stores
+
+
+async def add_worker(cluster: MemoryCluster, store: Store) -> AsyncGossiper:
+    return await cluster.start_node(setup=store.attach, wait=False)
+
+
+@pytest.mark.parametrize("fault", ["stop", "kill", "scan fails", "restarts empty"])
+def test_copy_continues_with_another_source(fault: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a, b), new = await start_filled(cluster, 2), Store({}, HOUR)
+        a.scan_seconds = b.scan_seconds = 5
+        if fault == "scan fails":
+            a.scan = fail
+        await add_worker(cluster, new)
+        if fault != "scan fails":
+            await (cluster.stop if fault == "stop" else cluster.kill)(a.member)
+        if fault == "restarts empty":
+            a.rows, a.scan_seconds, a.interval_seconds = {}, 0, None
+            await cluster.restart(a.member)
+        await cluster.wait_until(new.is_ready)
+        assert new.rows == ROWS
+
+
+@pytest.mark.parametrize("name", [None, "db"])
+def test_new_store_backs_off_until_its_broken_source_is_stopped(
+    name: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), Store({}, HOUR, name=name)
+        a.scan = fail
+        a.member.set_health(serving=False)
+        a.put("pushed before the first scan")
+
+        def attach_and_write(member: AsyncGossiper) -> None:
+            new.attach(member)
+            new.put("written before the first scan")
+
+        await cluster.start_node(setup=attach_and_write, wait=False)
+        with pytest.raises(JoinError):
+            await new.member.wait_joined()
+        await asyncio.sleep(170)
+        assert (len(new.rows), a.member.endpoint in new.member.not_ready_reason()) == (2, True)
+        assert 5 <= len(a.scanned_at) <= 12
+        await cluster.stop(a.member)
+        await cluster.wait_until(new.is_ready, timeout_seconds=3)
+        assert "may be behind" in caplog.text
+
+
+@pytest.mark.parametrize(("rows", "down_seconds", "wait_seconds"), [({}, 0, 120), ({}, 100, 20), (OWN_ROWS, 0, 0)])
+def test_only_a_new_store_waits_for_one_that_is_down(rows: Rows, down_seconds: int, wait_seconds: int) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await cluster.start_node()
+        (a,), new, clock = await start_filled(cluster, 1), Store(rows, HOUR), asyncio.get_running_loop().time
+        await cluster.kill(a.member)
+        await cluster.converged()
+        await asyncio.sleep(down_seconds)
+        started_at = clock()
+        await add_worker(cluster, new)
+        await cluster.wait_until(new.is_ready, timeout_seconds=130)
+        assert clock() - started_at == pytest.approx(wait_seconds, abs=3)
+
+
+@pytest.mark.parametrize("worker_count", [1, 3])
+def test_store_that_had_rows_gives_up_after_three_sources(worker_count: int, caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        sources, old = await start_filled(cluster, 4), Store(OWN_ROWS, HOUR, name="db")
+        for source in sources:
+            source.scan = fail
+        workers = await asyncio.gather(*(add_worker(cluster, old) for _ in range(worker_count)))
+        await cluster.wait_until(lambda: not any(worker.not_ready_reason() for worker in workers), timeout_seconds=5)
+        assert (sum(bool(source.scanned_at) for source in sources), "may be behind" in caplog.text) == (3, True)
+
+
+@pytest.mark.parametrize("has_filled_store", [False, True])
+def test_store_without_automatic_repairs_is_a_source_only_if_none_is_filled(has_filled_store: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        manual, new = Store({}), Store({}, HOUR)
+        await add_worker(cluster, manual)
+        if has_filled_store:
+            await start_filled(cluster, 1)
+        manual.rows = dict(OWN_ROWS)
+        await cluster.start_node(setup=new.attach)
+        assert new.rows == (ROWS if has_filled_store else OWN_ROWS)
+
+
+@pytest.mark.parametrize("source", ["of 0.1.0", "of 0.1.0 and not serving", "with a late mark"])
+def test_source_without_the_mark(source: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), Store({}, HOUR)
+        await a.member.publish({MARK_KEY: "filling" if "late" in source else None})
+        if "0.1.0" in source:
+            a.member.remove_handler("replicator/kv/describe")
+        a.member.set_health(serving="not serving" not in source)
+        a.scan = fail
+        await add_worker(cluster, new)
+        assert new.is_ready() == ("not serving" in source)
+        a.scan = a.list_rows
+        await cluster.wait_until(new.is_ready)
+
+
+@pytest.mark.parametrize(("rejected_count", "is_ready"), [(1, True), (10, True), (11, False), (50, False)])
+def test_only_single_rows_may_be_rejected(rejected_count: int, is_ready: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), Store({}, HOUR)
+        new.reject(number_rows(rejected_count).__contains__)
+        await add_worker(cluster, new)
+        await asyncio.sleep(10)
+        assert (new.is_ready(), len(new.rows)) == (is_ready, len(a.rows) - rejected_count)
+
+
+def test_conflict_does_not_prevent_readiness() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), Store({}, HOUR)
+        a.scan = fail
+        await add_worker(cluster, new)
+        a.scan, new.rows["key0"] = a.list_rows, (1, "other")
+        await cluster.wait_until(new.is_ready, timeout_seconds=10)
+        assert new.rows.keys() == ROWS.keys()
+
+
+@pytest.mark.parametrize("failure_count", [1, 20])
+def test_outage_at_the_last_row_is_not_taken_for_a_rejection(failure_count: int) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await start_filled(cluster, 1)
+        new, failures = Store({}, HOUR), list[Any]()
+
+        def merge(rows: list[Any]) -> None:
+            if len(rows) > 1:
+                fail()
+            if len(new.rows) == len(ROWS) - 1 and len(failures) < failure_count:
+                failures.append(rows)
+                fail()
+            new.store_rows(rows)
+
+        new.merge = merge
+        await add_worker(cluster, new)
+        await cluster.wait_until(new.is_ready, timeout_seconds=600)
+        assert new.rows == ROWS
+
+
+@pytest.mark.parametrize("ending", ["stop", "kill"])
+def test_another_worker_takes_over_and_knows_that_the_store_was_empty(ending: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), Store({}, HOUR, name="db")
+        a.scan = fail
+        first = await add_worker(cluster, new)
+        await a.replicator.deliver([("key0", *ROWS["key0"])])
+        await add_worker(cluster, new)
+        await getattr(cluster, ending)(first)
+        await asyncio.sleep(10)
+        assert not new.is_ready()
+        a.scan = a.list_rows
+        await cluster.wait_until(new.is_ready)
+        assert new.rows == ROWS
+
+
+def test_workers_merge_no_push_before_the_first_scan() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), SlowStore({}, HOUR, name="db")
+        a.scan_seconds, new.scan_seconds = 20, 4
+        a.put("key")
+        await add_worker(cluster, new)
+        assert new.received == []
+        await cluster.wait_until(lambda: new.received == ["key"], timeout_seconds=3)
+
+
+def test_worker_adopts_the_mark_only_from_one_that_replies() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), pod = await start_filled(cluster, 1), Store({}, HOUR, name="db")
+        first = await add_worker(cluster, pod)
+        scan_count = count_scans([a, pod])
+        second = await add_worker(cluster, pod)
+        assert (pod.is_ready(), count_scans([a, pod])) == (True, scan_count)
+        await cluster.converged()
+        for worker in first, second:
+            cluster.network.hang(worker.endpoint)
+        pod.rows.clear()
+        await cluster.start_node(setup=pod.attach)
+        assert pod.rows == ROWS
+
+
+def test_last_write_of_a_member_that_learns_late_of_a_new_store_is_kept() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (source, writer), new = await start_filled(cluster, 2), Store({}, HOUR)
+
+        def delay_gossip(crossing: Crossing) -> Fault | None:
+            is_late = crossing.destination == writer.member.endpoint and crossing.method != "call"
+            return Fault(FaultKind.DELAY, 0.6) if is_late else None
+
+        cluster.network.faults = delay_gossip
+        await cluster.start_node(setup=new.attach)
+        writer.put("last")
+        await cluster.stop(writer.member)
+        await cluster.stop(source.member)
+        assert new.rows == writer.rows

@@ -1,0 +1,125 @@
+"""Runs the recipes in docs/own-store.md."""
+
+from __future__ import annotations
+
+import hashlib
+import sqlite3
+import threading
+import time
+import uuid
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pages import find_example
+from replicated_dicts import Store, in_cluster, number_rows, start
+
+from antientropy import RepairState, Replicator, next_version
+from gossiper.testing import BlockingCluster, MemoryCluster
+
+
+def load_recipe(text: str, **names: Any) -> dict[str, Any]:
+    """Run the code block that contains ``text``, and return its names."""
+    names |= {"closing": closing, "hashlib": hashlib, "time": time, "uuid": uuid, "next_version": next_version}
+    exec(find_example("own-store.md", text), names)
+    return names
+
+
+def load_offline_recipe(text: str, store: Store) -> dict[str, Any]:
+    """Load a recipe for the toy store, all of whose pushes are lost."""
+    return load_recipe(text, rows=store.rows, put=lambda key, value: store.store_rows([(key, next_version(0), value)]))
+
+
+def test_safe_write_is_on_another_store_when_it_returns(blocking_cluster: BlockingCluster) -> None:
+    received, replicators = list[Any](), list[Replicator]()
+    for _ in range(2):
+        blocking_cluster.start_node(setup=lambda g: replicators.append(Replicator(g, "kv", list, received.extend)))
+    recipe = load_recipe("def put_safely", rows={}, lock=threading.Lock(), replicator=replicators[0])
+    recipe["put_safely"]("city", "Paris")
+    assert received == [("city", *recipe["rows"]["city"])]
+
+
+def test_children_arrive_without_their_parents_only_with_the_recipe(tmp_path: Path) -> None:
+    upsert = "INSERT OR IGNORE INTO nodes VALUES (?, ?, ?)"
+
+    def connect() -> sqlite3.Connection:
+        db = sqlite3.connect(tmp_path / "db")
+        db.execute("PRAGMA foreign_keys = ON")
+        return db
+
+    def merge_with_checks(rows: list[Any]) -> None:
+        with closing(connect()) as db, db:
+            db.executemany(upsert, rows)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {number: (1, min(number + 1, 19)) for number in range(20)}, {})
+        with closing(connect()) as db:
+            db.execute("CREATE TABLE nodes (id PRIMARY KEY, version, parent REFERENCES nodes)")
+            b.scan, b.merge = lambda: db.execute("SELECT * FROM nodes ORDER BY id").fetchall(), merge_with_checks
+            await b.repair(RepairState.PARTIAL)
+            b.merge = load_recipe("foreign_keys", connect=connect, UPSERT_IF_NEWER=upsert)["merge"]
+            await b.repair()
+            assert b.scan() == a.scan()
+
+
+def test_concurrent_increments_and_updates_are_all_kept() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores = await start(cluster, {}, {})
+        counters = [load_offline_recipe("def increment", store) for store in stores]
+        for counter in counters * 3:
+            counter["increment"]("visits")
+        for store, update in zip(stores, [b"left", b"right"], strict=True):
+            load_offline_recipe("def save_update", store)["save_update"]("text", update)
+        await stores[0].repair()
+        assert [counter["read_counter"]("visits") for counter in counters] == [6, 6]
+        for store in stores:
+            assert {row[1] for key, row in store.rows.items() if key.startswith("text/")} == {b"left", b"right"}
+
+
+def test_old_deletion_stays_dropped_unless_a_replica_has_missed_it() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {"old": (2, None), "recent": (next_version(0), None), "live": (1, "v")}, {})
+        for store in a, b:
+            store.scan = load_offline_recipe("def scan", store)["scan"]
+        await a.repair()
+        assert b.rows.keys() == {"recent", "live"}
+        del a.rows["old"]
+        await start(cluster, {"old": (1, "deleted long ago")})
+        await a.repair()
+        assert "old" in b.rows
+
+
+def test_repair_displaces_the_newest_entries_of_a_cache() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        _, cache = await start(cluster, number_rows(3), {f"new{number}": (2, "v") for number in range(3)})
+
+        def merge_and_evict(rows: list[Any]) -> None:
+            cache.store_rows(rows)
+            cache.rows = dict(list(cache.rows.items())[-3:])
+
+        cache.merge = merge_and_evict
+        await cache.repair()
+        assert cache.rows == number_rows(3)
+
+
+@pytest.mark.slow
+def test_merge_gets_at_most_the_documented_number_of_rows() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a, b), sizes = await start(cluster, number_rows(9000), {}), list[int]()
+
+        def merge(rows: list[Any]) -> None:
+            sizes.append(len(rows))
+            b.store_rows(rows)
+
+        b.merge = merge
+        await a.replicator.deliver(a.list_rows())
+        for coordinator in a, b:
+            b.rows.clear()
+            await coordinator.repair()
+        assert (sum(sizes), max(sizes) <= 4096) == (27_000, True)
