@@ -44,6 +44,8 @@ class Options:
     """Whether to check the runs of a periodic job."""
     map: bool = False
     """Whether to check a shared map."""
+    replicator: bool = False
+    """Whether to check the stores of a replicator."""
     overload: bool = False
     """Whether to starve the members of CPU instead of injecting faults."""
     nodes: int | None = None
@@ -54,7 +56,7 @@ class Options:
     def command(self) -> str:
         """Return the shell command that reproduces this run."""
         arguments = ["python", "-m", "tests.simulation", "--seed", str(self.seed)]
-        arguments += ["--store"] * self.store + ["--schedules"] * self.schedules
+        arguments += ["--store"] * self.store + ["--schedules"] * self.schedules + ["--replicator"] * self.replicator
         arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload + ["--map"] * self.map
         arguments += [] if self.nodes is None else ["--nodes", str(self.nodes)]
         return shlex.join([*arguments, "--seconds", f"{self.seconds:.17g}"])

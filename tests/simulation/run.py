@@ -26,6 +26,7 @@ from tests.simulation.observer import observe_engines
 from tests.simulation.options import Options
 from tests.simulation.overload import run_overload_phases
 from tests.simulation.process import ProcessRunner
+from tests.simulation.replicator import ReplicatorSimulation
 from tests.simulation.shared_map import MapSimulation
 from tests.simulation.store.phases import run_store_phases
 from tests.simulation.store.world import StoreWorld
@@ -59,8 +60,8 @@ class SeedResult:
 
 def run_seed(options: Options) -> SeedResult:
     """Run one seed. The same options always produce the same result."""
-    if options.map:
-        return _run_map_seed(options)
+    if options.map or options.replicator:
+        return _run_attachment_seed(options)
     with (
         tempfile.TemporaryDirectory(prefix="simulation-") as directory,
         _disable_logging_and_fsync(),
@@ -90,10 +91,10 @@ def run_seed(options: Options) -> SeedResult:
         )
 
 
-def _run_map_seed(options: Options) -> SeedResult:
+def _run_attachment_seed(options: Options) -> SeedResult:
     violation = None
     with tempfile.TemporaryDirectory(prefix="simulation-") as directory, _disable_logging_and_fsync():
-        simulation = MapSimulation(options.seed, Path(directory))
+        simulation = MapSimulation(options.seed, Path(directory)) if options.map else ReplicatorSimulation(options.seed)
         try:
             run_virtual(simulation.run(options.seconds))
         except Violation as error:
