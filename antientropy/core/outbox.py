@@ -8,7 +8,7 @@ rules hold:
    bounds the hints of any number of stores.
 3. A store that replies may be twice as far behind, so that new rows do not displace the hints that it is receiving.
 4. A new queue starts with the recent rows. The store may have copied from a peer that had not received them yet.
-5. A receipt counts a store once it has merged all rows of the receipt since its last start, which may have emptied it.
+5. A receipt counts a store that has merged all of its rows. A stop or a restart, which may empty it, undoes that.
 
 Source: the hinted handoff of DeCandia et al., "Dynamo: Amazon's highly available key-value store" (2007).
 """
@@ -77,12 +77,16 @@ class Outbox:
         self._trim_recent(now)
         entries = {*self.queues.get(store, ()), *self._recent}
         self.queues[store] = deque(sorted(entries, key=lambda entry: entry.offset))
-        for receipt in self.receipts:
-            del receipt.merged_counts[store]
+        self._reset_receipts(store)
 
     def close_queue(self, store: str) -> None:
         """Discard the rows for a store that has stopped."""
         del self.queues[store]
+        self._reset_receipts(store)
+
+    def _reset_receipts(self, store: str) -> None:
+        for receipt in self.receipts:
+            del receipt.merged_counts[store]
 
     def add(self, entries: Sequence[Entry], now: float) -> None:
         """Queue rows for all stores. Call :meth:`trim` for each store afterward."""

@@ -26,6 +26,11 @@ class PriorRows:
         """Whether the store had rows, or None if that is not known yet."""
         return self._conclusion if self._prior is None else bool(self._prior)
 
+    @property
+    def answer_for_workers(self) -> bool | None:
+        """The answer for the other workers of the store, whose scans would take this one's writes for prior rows."""
+        return False if self._pushed else self.exist
+
     def add_pushed(self, rows: Iterable[tuple[bytes, int, bytes]]) -> None:
         """Record rows that this member has pushed or received. A scan can show a write before its push."""
         if self._prior:

@@ -200,8 +200,8 @@ class _ReplicatorBase(Generic[G]):
         if self._interval_seconds is None:
             filler.close()
 
-        async def describe(endpoint: str, generation: int) -> dict[str, Any]:
-            knows_caller, is_merging = sender.has_target((generation, endpoint)), receiver.call_count > 0
+        async def describe(endpoint: str, generation: int, push_id: int) -> dict[str, Any]:
+            knows_caller, is_merging = sender.has_target((generation, endpoint)), push_id in receiver.push_ids
             return filler.describe()._replace(knows_caller=knows_caller, is_merging=is_merging)._asdict()
 
         async def replicate() -> None:
@@ -238,7 +238,7 @@ async def _log_errors(work: Callable[[], Awaitable[None]], member: AsyncGossiper
         await work()
     except Exception:
         if member.info().gossip_active:  # Otherwise the member has stopped, and is about to stop its attachments.
-            logger.exception("internal_error: automatic repairs have stopped")
+            logger.exception("internal_error: the replicator no longer fills or repairs its store; restart the process")
 
 
 def _warn_of_unsent_rows(keyspace: str, written: RowQueue) -> None:

@@ -1,8 +1,8 @@
 """Defines the two direct calls between the replicators of a keyspace.
 
 ``push`` carries rows: a list of their versions, then their keys, then their values. The reply is an empty string if
-``merge`` has accepted all of them, and otherwise the reason. ``describe`` returns a :class:`Description`. Members of
-0.1.0 have only ``push``.
+``merge`` has accepted all of them, and otherwise the reason. ``describe`` carries the caller's endpoint and
+generation and the ID of a push, and returns a :class:`Description`. Members of 0.1.0 have only ``push``.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple, get_type_hints
 
+from antientropy.core.hashing import token_of
 from antientropy.errors import StoreError
 from antientropy.limits import KEY_BYTES_MAX, NO_PROGRESS_SECONDS_MAX, VALUE_BYTES_MAX
 from antientropy.stores.application import LOG_HINT, ApplicationStore, decode_field, encode_row
@@ -39,7 +40,7 @@ class Description(NamedTuple):
     knows_caller: bool = True
     """Whether this member's pushes go to the store of the caller."""
     is_merging: bool = False
-    """Whether this member is handling a push."""
+    """Whether this member is handling the push that the caller has named."""
 
 
 _DESCRIPTION_TYPES: Final = get_type_hints(Description)
@@ -61,6 +62,11 @@ def build_handler_name(keyspace: str, call: str) -> str:
     return f"replicator/{keyspace}/{call}"
 
 
+def compute_push_id(key: bytes, version: int) -> int:
+    """Identify a push by its first row, because 0.1.0 would reject a further argument."""
+    return token_of(key) ^ version
+
+
 async def send_push(member: AsyncGossiper, keyspace: str, endpoint: str, rows: Iterable[SpoolRow]) -> str:
     """Send rows, and return the reason why they may not have been merged, or an empty string."""
     name, (keys, versions, values) = build_handler_name(keyspace, "push"), zip(*rows, strict=True)
@@ -79,10 +85,12 @@ async def is_receiving(member: AsyncGossiper, keyspace: str, endpoint: str) -> b
     return True
 
 
-async def fetch_description(member: AsyncGossiper, keyspace: str, endpoint: str, timeout_seconds: float) -> Description:
+async def fetch_description(
+    member: AsyncGossiper, keyspace: str, endpoint: str, seconds: float, push_id: int = 0
+) -> Description:
     """Return the state of the replicator at ``endpoint``, or raise ``CallError``. Unknown fields are ignored."""
     name = build_handler_name(keyspace, "describe")
-    reply = await member.call(endpoint, name, member.endpoint, member.generation, timeout_seconds=timeout_seconds)
+    reply = await member.call(endpoint, name, member.endpoint, member.generation, push_id, timeout_seconds=seconds)
     for field, kind in _DESCRIPTION_TYPES.items():
         if not isinstance(reply, dict) or not isinstance(reply.get(field), kind):
             raise CallError(endpoint, f"{endpoint} sent a description without a valid {field}")
@@ -93,11 +101,11 @@ class PushReceiver:
     """The handler that passes the pushed rows of one keyspace to the application.
 
     Attributes:
-        call_count: The number of pushes in progress.
+        push_ids: The pushes in progress.
     """
 
     def __init__(self, application: ApplicationStore) -> None:
-        self.call_count = 0
+        self.push_ids: list[int] = []
         self._application = application
         self._log_limiter = LogLimiter()
 
@@ -111,7 +119,8 @@ class PushReceiver:
                 newest[key] = row
         if not newest:
             return ""
-        self.call_count += 1
+        push_id = compute_push_id(fields[0], versions[0])
+        self.push_ids.append(push_id)
         try:
             await self._application.may_merge_pushes.wait()
             self._application.prior_rows.add_pushed(newest.values())
@@ -119,7 +128,7 @@ class PushReceiver:
         except StoreError as failure:
             return str(failure)
         finally:
-            self.call_count -= 1
+            self.push_ids.remove(push_id)
         if error is None:
             return ""
         # As an exception, an outage of the database would log a traceback for every write.

@@ -49,6 +49,8 @@ _REJECTED_ROWS_MAX: Final = 10
 _REJECTED_SHARE_MAX: Final = 0.1
 #: The time for which a peer that does not reply may delay a start.
 _SURVEY_SECONDS: Final = 1.0
+#: The number of gossip intervals in which a source must be found alive.
+_PROBE_INTERVALS_MAX: Final = 3
 #: The deadline for the reply by rule 4, without which the whole copy is repeated.
 _CONFIRM_SECONDS: Final = 10.0
 #: The bounds of the time between two checks of the peers. Most waits are over within milliseconds.
@@ -58,9 +60,9 @@ _POLL_SECONDS_MAX: Final = 1.0
 
 @dataclass(slots=True)
 class _Backoff:
-    """The delay for a source that has failed."""
+    """The next delay for a source that has failed, and the end of the current one."""
 
-    seconds: float = 0.0
+    seconds: float = _BACKOFF_SECONDS_MIN
     ends_at: float = 0.0
 
 
@@ -78,7 +80,9 @@ class Filler:
         self._member, self._prior_rows = self._shared.member, self._application.prior_rows
         self._stores = Stores(self._member, keyspace)
         self._clock = asyncio.get_running_loop().time
-        self._is_filled = self._has_followed = False
+        self._is_filled = False
+        self._has_followed = False
+        """Whether this worker has waited for another that was filling the store."""
         self._backoffs: dict[str, _Backoff] = {}
         self._down_since: dict[tuple[int, str], float | None] = {}
         """The time since which each filled member has been down, or None while it is up."""
@@ -87,8 +91,8 @@ class Filler:
 
     def describe(self) -> Description:
         """Return the state of the store for a peer."""
-        generation = self._member.generation
-        return Description(generation, self._is_filled, self._prior_rows.exist, self._wait_reason, self._progress)
+        generation, had_rows = self._member.generation, self._prior_rows.answer_for_workers
+        return Description(generation, self._is_filled, had_rows, self._wait_reason, self._progress)
 
     async def run(self) -> None:
         """Return once the store is filled. The member must have joined."""
@@ -130,7 +134,7 @@ class Filler:
         if any(reply.is_filled for reply in replies.values()):
             return True
         if answers := [reply.had_rows for reply in replies.values() if reply.had_rows is not None]:
-            self._conclude(had_rows=all(answers) and self._prior_rows.exist is not False)
+            self._conclude(had_rows=all(answers) and self._prior_rows.answer_for_workers is not False)
         filling = [get_identity(view) for view in workers if self._stores.get_mark(view) is Mark.FILLING]
         _, oldest = min([(self._member.generation, self._member.endpoint), *filling])
         if oldest == self._member.endpoint:
@@ -153,7 +157,8 @@ class Filler:
         untried = sources.keys() - self._backoffs.keys()
         has_tried_enough = not untried or len(self._backoffs) >= _SOURCES_MAX
         if has_tried_enough and (not filled or await self._has_prior_rows()):
-            if self._down_since or self._backoffs:  # Otherwise this is the first store of a new cluster.
+            has_seen_filled_store = bool(self._down_since)
+            if has_seen_filled_store or self._backoffs:  # Otherwise this is the first store of a new cluster.
                 logger.warning("keyspace %s may be behind, because no other store could be copied", self._keyspace)
             return True
         if not sources:
@@ -163,7 +168,7 @@ class Filler:
             )
             return False
         ends_at = {name: self._backoffs.get(name, _Backoff()).ends_at for name in sources}
-        due = [name for name, views in sources.items() if views[0].alive and ends_at[name] <= self._clock()]
+        due = [name for name in sources if ends_at[name] <= self._clock()]
         if not due:
             return False
         name = min(due, key=lambda name: (ends_at[name], get_preference(sources[name][0])))
@@ -172,8 +177,8 @@ class Filler:
     async def _find_filled(self, peers: dict[str, list[EndpointView]]) -> dict[str, list[EndpointView]]:
         """Return the filled members of each other store that are up, or have been down only briefly."""
         # The mark of a new store may arrive later than the stop of the store that it has replaced.
-        unmarked = [view for views in peers.values() for view in views if self._stores.get_mark(view) is Mark.FILLING]
-        replies = await self._describe_all(unmarked, _SURVEY_SECONDS)
+        filling = [view for views in peers.values() for view in views if self._stores.get_mark(view) is Mark.FILLING]
+        replies = await self._describe_all(filling, _SURVEY_SECONDS)
         filled = defaultdict(list)
         for name, views in peers.items():
             for view in views:
@@ -210,6 +215,10 @@ class Filler:
             "the wait for its rows"
         )
         await self._wait_until_known()
+        with suppress(TimeoutError):  # A repair skips a member that has not replied to a probe yet.
+            async with asyncio.timeout(_PROBE_INTERVALS_MAX * self._member.config.interval_seconds):
+                while not self._member.is_alive(views[0].endpoint):  # noqa: ASYNC110 - polls the member
+                    await asyncio.sleep(_POLL_SECONDS_MIN)
         try:
             problem = await self._copy(views[0].endpoint, is_retry=name in self._backoffs)
         except RepairError as error:
@@ -220,10 +229,9 @@ class Filler:
             self._shared.request_repair()
         if problem:
             logger.warning("keyspace %s: cannot copy the rows of the store %s: %s", self._keyspace, name, problem)
-            seconds = min(
-                max(2 * self._backoffs.get(name, _Backoff()).seconds, _BACKOFF_SECONDS_MIN), _BACKOFF_SECONDS_MAX
-            )
-            self._backoffs[name] = _Backoff(seconds, self._clock() + seconds)
+            backoff = self._backoffs.setdefault(name, _Backoff())
+            backoff.ends_at = self._clock() + backoff.seconds
+            backoff.seconds = min(2 * backoff.seconds, _BACKOFF_SECONDS_MAX)
         return not problem
 
     async def _copy(self, endpoint: str, *, is_retry: bool) -> str:

@@ -28,13 +28,13 @@ from typing import Final
 from antientropy.core.outbox import Entry, Outbox, Receipt
 from antientropy.errors import ServiceStoppedError
 from antientropy.repair.metrics import RepairMetrics
-from antientropy.replicator.calls import MERGE_ERROR_PREFIX, fetch_description, send_push
+from antientropy.replicator.calls import MERGE_ERROR_PREFIX, compute_push_id, fetch_description, send_push
 from antientropy.replicator.replicas import Stores, get_identity, is_up
 from antientropy.replicator.status import SharedStatus
 from antientropy.stores.application import ApplicationStore, decode_field
 from gossiper import (
-    CallError,
     EndpointView,
+    GossipError,
     LifecycleError,
     NotRunningError,
     StateChanged,
@@ -215,8 +215,7 @@ class PushSender:
         peers = self._stores.list_peers()
         for name, target in list(self._targets.items()):
             self._trim(target)  # Hints must expire before their store counts as replying again.
-            # Without a member in common, the store has stopped or restarted.
-            if target.identities.isdisjoint(map(get_identity, peers.get(name, ()))):
+            if name not in peers or self._may_have_restarted(target, peers[name]):
                 self._targets.pop(name).cancel()
             if name not in peers:
                 self._outbox.close_queue(name)
@@ -225,6 +224,13 @@ class PushSender:
                 self._targets[name] = _Target(name)
                 self._outbox.open_queue(name, self._loop.time())
             self._targets[name].set_members(views)
+
+    def _may_have_restarted(self, target: _Target, views: list[EndpointView]) -> bool:
+        if target.identities.issuperset(map(get_identity, views)):
+            return False
+        has_old_member = any(is_up(view) and get_identity(view) in target.identities for view in views)
+        # That member may have crashed just now. Only a receipt justifies sending rows again for each new worker.
+        return not has_old_member or any(receipt.merged_counts[target.name] for receipt in self._outbox.receipts)
 
     def _trim(self, target: _Target) -> None:
         is_replying = bool(target.endpoints) and not target.failure_count
@@ -293,7 +299,7 @@ class PushSender:
         """Make one call, and return the reason for its failure, or an empty string."""
         try:
             async with asyncio.timeout(None) as deadline:
-                watch = asyncio.create_task(self._watch_call(target, endpoint, deadline))
+                watch = asyncio.create_task(self._watch_call(target, endpoint, entries[0], deadline))
                 try:
                     problem = await send_push(self._member, self._keyspace, endpoint, (entry.row for entry in entries))
                 finally:
@@ -307,22 +313,21 @@ class PushSender:
             target.failure_count = 0
         return problem
 
-    async def _watch_call(self, target: _Target, endpoint: str, deadline: asyncio.Timeout) -> None:
+    async def _watch_call(self, target: _Target, endpoint: str, first: Entry, deadline: asyncio.Timeout) -> None:
         """Set ``deadline`` once its call is no longer worth waiting for, by rule 4."""
-        await asyncio.sleep(_CHECK_SECONDS)
-        with suppress(NotRunningError):
-            while await self._may_be_merging(target, endpoint):  # noqa: ASYNC110 - polls a peer
-                await asyncio.sleep(_CHECK_SECONDS)
+        push_id, may_be_merging, was_unreachable = compute_push_id(*first.row[:2]), True, False
+        while may_be_merging:
+            await asyncio.sleep(_CHECK_SECONDS)
+            try:
+                reply = await fetch_description(self._member, self._keyspace, endpoint, _CHECK_SECONDS, push_id)
+                may_be_merging = reply.is_merging
+            except UnknownHandlerError:  # A member of 0.1.0 cannot say, but only a network failure loses a call.
+                may_be_merging = not was_unreachable
+            except GossipError as error:
+                self._record_failure(target, str(error))
+                # Its event loop may only be blocked. Waiting is best, unless the store has another member.
+                may_be_merging, was_unreachable = target.endpoints == [endpoint], True
         deadline.reschedule(self._loop.time() + _REPLY_SECONDS)
-
-    async def _may_be_merging(self, target: _Target, endpoint: str) -> bool:
-        try:
-            return (await fetch_description(self._member, self._keyspace, endpoint, _CHECK_SECONDS)).is_merging
-        except UnknownHandlerError:
-            return True  # A member of 0.1.0 has replied, so the network works.
-        except CallError as error:
-            self._record_failure(target, str(error))
-            return target.endpoints == [endpoint]  # Its event loop may be blocked, and no other member can do better.
 
     # --- reporting ---
 

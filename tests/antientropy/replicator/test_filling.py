@@ -136,11 +136,14 @@ def test_source_without_the_mark(source: str) -> None:
         await cluster.wait_until(new.is_ready)
 
 
-@pytest.mark.parametrize(("rejected_count", "is_ready"), [(1, True), (10, True), (11, False), (50, False)])
-def test_only_single_rows_may_be_rejected(rejected_count: int, is_ready: bool) -> None:
+@pytest.mark.parametrize(
+    ("row_count", "rejected_count", "is_ready"),
+    [(2, 1, True), (2, 2, False), (50, 10, True), (50, 11, False), (220, 20, True), (220, 21, False)],
+)
+def test_only_single_rows_may_be_rejected(row_count: int, rejected_count: int, is_ready: bool) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        (a,), new = await start_filled(cluster, 1), Store({}, HOUR)
+        (a,), new = await start_filled(cluster, 1, number_rows(row_count)), Store({}, HOUR)
         new.reject(number_rows(rejected_count).__contains__)
         await add_worker(cluster, new)
         await asyncio.sleep(10)
@@ -194,6 +197,34 @@ def test_another_worker_takes_over_and_knows_that_the_store_was_empty(ending: st
         a.scan = a.list_rows
         await cluster.wait_until(new.is_ready)
         assert new.rows == ROWS
+
+
+def test_write_of_another_worker_is_not_taken_for_an_old_row() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), Store({}, HOUR, name="db")
+        a.scan = fail
+
+        def attach_and_write(member: AsyncGossiper) -> None:
+            new.attach(member)
+            new.put("key")
+
+        await asyncio.gather(*(cluster.start_node(setup=setup, wait=False) for setup in (new.attach, attach_and_write)))
+        await asyncio.sleep(10)
+        assert all("stopping it" in worker.not_ready_reason() for worker in new.replicators)
+
+
+def test_removal_of_a_store_that_is_down_ends_the_wait() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        witness = await cluster.start_node()
+        (a,), new = await start_filled(cluster, 1), Store({}, HOUR)
+        await cluster.kill(a.member)
+        await add_worker(cluster, new)
+        await asyncio.sleep(40)
+        assert "removenode" in new.member.not_ready_reason()
+        witness.remove(a.member.host_id)
+        await cluster.wait_until(new.is_ready, timeout_seconds=5)
 
 
 def test_workers_merge_no_push_before_the_first_scan() -> None:

@@ -43,6 +43,26 @@ def test_missed_rows_arrive_in_order_soon_after_a_fault(fault: str, seconds: flo
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_of_last_release", [False, True])
+def test_lost_call_is_repeated_while_the_store_merges_the_rows_of_another(is_of_last_release: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        busy = SlowStore({})
+        busy.merge_seconds = 0.2
+        await cluster.start_node(setup=busy.attach)
+        if is_of_last_release:
+            busy.member.remove_handler("replicator/kv/describe")
+        a, other = await start(cluster, {}, {})
+        cluster.partition(a.member, busy.member)
+        a.put("key")
+        asyncio.get_running_loop().call_later(20, cluster.heal)
+        for number in range(250):
+            other.put(number)
+            await asyncio.sleep(0.1)
+        assert "key" in busy.rows
+
+
+@pytest.mark.slow
 def test_hints_expire_after_ten_minutes() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -152,6 +172,18 @@ def test_row_is_rejected_only_once_merge_accepts_another(caplog: pytest.LogCaptu
 
 
 @pytest.mark.slow
+def test_valid_rows_are_prompt_beside_one_rejected_row_per_second() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start_settled(cluster, 2)
+        b.reject(lambda key: key == "invalid")
+        for number in range(400):
+            a.put(number if number % 10 else "invalid", version=number)
+            await asyncio.sleep(0.1)
+            assert a.rows.keys() - b.rows.keys() == {"invalid"}
+
+
+@pytest.mark.slow
 def test_rejected_row_is_left_to_a_repair() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -215,20 +247,33 @@ def test_deliver_fails_without_another_store_and_waits_for_one_that_appears() ->
         assert b.received == ["key"]
 
 
-def test_rows_that_a_store_has_merged_before_its_restart_do_not_count() -> None:
+def test_store_that_has_stopped_does_not_count() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, b = await start(cluster, {}, {})
+        delivery = asyncio.create_task(a.replicator.deliver([("key", 1, "v")], stores=2))
+        await cluster.wait_until(lambda: bool(b.rows))
+        await cluster.stop(b.member)
+        await start(cluster, {})
+        with pytest.raises(TimeoutError, match="1 of 2"):
+            await delivery
+
+
+@pytest.mark.parametrize("name", [None, "db"])
+def test_rows_that_a_store_has_merged_before_its_restart_do_not_count(name: str | None) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), b = await start(cluster, {}), Store({}, name=name)
+        await cluster.start_node(setup=b.attach)
         b.reject(lambda key: key == 1)
         delivery = asyncio.create_task(a.replicator.deliver([(key, 1, bytes(300_000)) for key in (0, 1)]))
         await cluster.wait_until(lambda: bool(b.rows))
         await cluster.kill(b.member)
         b.rows.clear()
-        await cluster.restart(b.member)
-        with pytest.raises(TimeoutError):
-            await delivery
         b.merge = b.store_rows
-        await cluster.wait_until(lambda: len(b.rows) == 2, timeout_seconds=2)  # The write is not undone.
+        await (cluster.start_node(setup=b.attach) if name else cluster.restart(b.member))
+        await delivery
+        assert len(b.rows) == 2
 
 
 def test_deliver_rejects_invalid_arguments_and_ends_with_the_member() -> None:

@@ -24,7 +24,7 @@ from antientropy.core.tokens import ALL_TOKENS, BUCKETS, TokenSet
 from antientropy.map.table import MapTable, encode_entries, encode_key
 from antientropy.repair.rpc import codec
 from antientropy.replica.indexed import Replica
-from antientropy.replicator.calls import fetch_description
+from antientropy.replicator.calls import compute_push_id, fetch_description
 from antientropy.replicator.replicas import Mark, Stores
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper
@@ -238,8 +238,9 @@ def test_mark_and_description_of_a_replicator() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         member = await cluster.start_node(setup=Store({}, 3600).attach)
-        reply = await member.call(member.endpoint, "replicator/kv/describe", A, GENERATION)
+        reply = await member.call(member.endpoint, "replicator/kv/describe", A, GENERATION, 0)
         written = select_metadata(member, "FILLED_") | {"marks": ",".join(mark.value for mark in Mark)}
+        written["push_id"] = str(compute_push_id(b"scity", VERSION))
         written["description"] = json.dumps(reply | {"generation": GENERATION, "wait_reason": "text"})
         with check_values("replicator_filling", written) as sample:
             member.handler("replicator/sample/describe")(lambda *_: json.loads(sample["description"]) | {"later": 1})
