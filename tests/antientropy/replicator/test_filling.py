@@ -227,6 +227,47 @@ def test_removal_of_a_store_that_is_down_ends_the_wait() -> None:
         await cluster.wait_until(new.is_ready, timeout_seconds=5)
 
 
+def test_copy_from_a_source_that_has_restarted_empty_does_not_count() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a, b), new = await start_filled(cluster, 2), Store({}, HOUR)
+        cluster.network.hang(b.member.endpoint)  # This delays the copy, after its source has been chosen.
+        start = asyncio.create_task(add_worker(cluster, new))
+        await asyncio.sleep(0.3)
+        await cluster.kill(a.member)
+        a.rows, a.interval_seconds = {}, None
+        await cluster.restart(a.member, wait=False)
+        await start
+        cluster.network.resume(b.member.endpoint)
+        await cluster.wait_until(new.is_ready)
+        assert (new.rows, bool(a.scanned_at)) == (ROWS, True)
+
+
+def test_push_that_precedes_the_first_scan_is_not_taken_for_an_old_row() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a, b), new = await start_filled(cluster, 2), Store({}, HOUR)
+        a.scan = b.scan = fail
+        a.put("key")
+        cluster.network.hang(b.member.endpoint)  # This delays the scan.
+        await add_worker(cluster, new)
+        cluster.network.resume(b.member.endpoint)
+        await asyncio.sleep(10)
+        assert (new.received, new.is_ready()) == (["key"], False)
+
+
+def test_rows_of_a_worker_that_ends_before_it_reports_are_not_taken_for_old_ones() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), SlowStore({}, HOUR, name="db")
+        a.scan, new.scan_seconds = fail, 10
+        first, _ = [await add_worker(cluster, new) for _ in range(2)]
+        new.rows["merged by the first worker"], new.scan_seconds = (1, "v"), 0
+        await cluster.kill(first)
+        await asyncio.sleep(15)
+        assert not new.is_ready()
+
+
 def test_workers_merge_no_push_before_the_first_scan() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
