@@ -134,7 +134,7 @@ def is_called_by(task: asyncio.Task[Any] | None) -> bool:
     return _call_tasks.get() == (asyncio.current_task(), task)
 
 
-async def finish_or_cancel(tasks: Collection[asyncio.Task[None]], grace_seconds: float, logger: Logger) -> None:
+async def finish_or_cancel(tasks: Collection[asyncio.Task[Any]], grace_seconds: float, logger: Logger) -> None:
     """Wait for the application's ``tasks``. Log and cancel those that are still running after ``grace_seconds``."""
     if not tasks:
         return

@@ -7,7 +7,8 @@ rules hold:
 2. Hints are among the newest ``bytes_max`` of all pushed rows, and expire after ``HINT_SECONDS_MAX``. One limit thus
    bounds the hints of any number of stores.
 3. A store that replies may be twice as far behind, so that new rows do not displace the hints that it is receiving.
-4. A new queue starts with the recent rows. The store may have copied from a peer that had not received them yet.
+4. A new queue starts with the recent rows, and those that any store which is up still lacks. The new store may copy
+   from a peer that has not merged them yet.
 5. A receipt counts a store that has merged all of its rows. A stop or a restart, which may empty it, undoes that.
 
 Source: the hinted handoff of DeCandia et al., "Dynamo: Amazon's highly available key-value store" (2007).
@@ -72,10 +73,10 @@ class Outbox:
         self._recent = deque[Entry]()
         self._offset = 0
 
-    def open_queue(self, store: str, now: float) -> None:
+    def open_queue(self, store: str, up_stores: Iterable[str], now: float) -> None:
         """Apply rules 4 and 5 to a store that has appeared or restarted. It keeps its hints."""
         self._trim_recent(now)
-        entries = {*self.queues.get(store, ()), *self._recent}
+        entries = set(self._recent).union(*(self.queues.get(name, ()) for name in (store, *up_stores)))
         self.queues[store] = deque(sorted(entries, key=lambda entry: entry.offset))
         self._reset_receipts(store)
 

@@ -201,8 +201,12 @@ class _ReplicatorBase(Generic[G]):
             filler.close()
 
         async def describe(endpoint: str, generation: int, push_id: int) -> dict[str, Any]:
-            knows_caller, is_merging = sender.has_target((generation, endpoint)), push_id in receiver.push_ids
-            return filler.describe()._replace(knows_caller=knows_caller, is_merging=is_merging)._asdict()
+            description = filler.describe()._replace(
+                knows_caller=sender.has_target((generation, endpoint)),
+                caller_was_empty=shared.was_empty(endpoint),
+                is_merging=push_id in receiver.push_ids,
+            )
+            return description._asdict()
 
         async def replicate() -> None:
             await wait_for_join(member)

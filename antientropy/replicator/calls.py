@@ -39,6 +39,8 @@ class Description(NamedTuple):
     """A number that grows while the store is being filled."""
     knows_caller: bool = True
     """Whether this member's pushes go to the store of the caller."""
+    caller_was_empty: bool = False
+    """Whether the store of the caller has been marked as empty, and not as filled since."""
     is_merging: bool = False
     """Whether this member is handling the push that the caller has named."""
 

@@ -5,15 +5,18 @@ Each member gossips a :class:`~antientropy.replicator.replicas.Mark`. A *copy* i
 *source*. These rules hold:
 
 1. The sources are the filled stores. If there is none, any store may have rows, and is a source.
-2. A store that had no rows keeps trying, with backoff, while a filled store is up or has been down only briefly.
+2. A store that had no rows keeps trying, with backoff, while a filled store is up or has been down only briefly. It
+   also waits for a source that may only be restarting, because a reload stops all workers of a store for a moment.
 3. In any other case, a store gives up after a few sources, so that a broken peer cannot keep it out of service.
 4. A copy counts only if its source has not restarted meanwhile, because the source may have lost its rows.
 5. A copy may skip single rows. An outage of the local database also skips rows, so ``merge`` must accept another row
    afterward, and a second copy must do no better.
 6. The oldest worker of a store copies, and the others adopt its state. If any of them has found no rows, it had none.
+   The peers remember that for a worker that starts after all others have ended.
 7. Workers merge no push until they know whether their store had rows, or each could take the other's for old ones.
 8. A copy starts once the other members push to this store. One that stopped before it knew of the store could
    otherwise send its last rows only to the source, after the scan.
+9. After a fault, the source may lack writes that only other stores have. A new store then also repairs with those.
 """
 
 from __future__ import annotations
@@ -39,6 +42,8 @@ logger = get_logger(__name__)
 
 #: How long a new store waits for a filled one that is down, which is enough for a restart.
 DOWN_SECONDS_MAX: Final = 120.0
+#: How long it waits for the next member of a source whose last member has ended.
+RESTART_SECONDS_MAX: Final = 15.0
 #: The number of sources after which rule 3 gives up.
 _SOURCES_MAX: Final = 3
 #: The bounds of the delay before a source is tried again. Each attempt scans both stores.
@@ -56,6 +61,9 @@ _CONFIRM_SECONDS: Final = 10.0
 #: The bounds of the time between two checks of the peers. Most waits are over within milliseconds.
 _POLL_SECONDS_MIN: Final = 0.05
 _POLL_SECONDS_MAX: Final = 1.0
+
+_Members = dict[str, list[EndpointView]]
+"""Members by the name of their store."""
 
 
 @dataclass(slots=True)
@@ -84,6 +92,8 @@ class Filler:
         self._has_followed = False
         """Whether this worker has waited for another that was filling the store."""
         self._backoffs: dict[str, _Backoff] = {}
+        self._source_seen_at: dict[str, float] = {}
+        """The last time at which each filled store was seen up, or catching up after a restart."""
         self._down_since: dict[tuple[int, str], float | None] = {}
         """The time since which each filled member has been down, or None while it is up."""
         self._withheld, self._wait_reason, self._progress = ExitStack(), "", 0
@@ -96,13 +106,24 @@ class Filler:
 
     async def run(self) -> None:
         """Return once the store is filled. The member must have joined."""
-        poll_seconds = _POLL_SECONDS_MIN
-        while not await self._try_to_fill():
-            await asyncio.sleep(poll_seconds)
-            poll_seconds = min(1.2 * poll_seconds, _POLL_SECONDS_MAX)
+        announcement, poll_seconds = asyncio.create_task(self._announce_if_empty()), _POLL_SECONDS_MIN
+        try:
+            while not await self._try_to_fill():
+                await asyncio.sleep(poll_seconds)
+                poll_seconds = min(1.2 * poll_seconds, _POLL_SECONDS_MAX)
+        finally:
+            announcement.cancel()
         self._is_filled = True
+        await self._publish(Mark.FILLED)
+
+    async def _announce_if_empty(self) -> None:
+        while self._prior_rows.exist is not False:  # noqa: ASYNC110 - a scan, a push or a peer can decide this
+            await asyncio.sleep(_POLL_SECONDS_MIN)
+        await self._publish(Mark.EMPTY)
+
+    async def _publish(self, mark: Mark) -> None:
         with suppress(GossipError):  # Peers also ask a member whose mark says that it is filling.
-            await self._member.publish({self._stores.mark_key: Mark.FILLED.value})
+            await self._member.publish({self._stores.mark_key: mark.value})
 
     def close(self) -> None:
         """Stop withholding readiness and pushes."""
@@ -135,7 +156,7 @@ class Filler:
             return True
         if answers := [reply.had_rows for reply in replies.values() if reply.had_rows is not None]:
             self._conclude(had_rows=all(answers) and self._prior_rows.answer_for_workers is not False)
-        filling = [get_identity(view) for view in workers if self._stores.get_mark(view) is Mark.FILLING]
+        filling = [get_identity(view) for view in workers if self._stores.is_filling(view)]
         _, oldest = min([(self._member.generation, self._member.endpoint), *filling])
         if oldest == self._member.endpoint:
             if self._has_followed and self._prior_rows.exist is None:
@@ -153,18 +174,19 @@ class Filler:
         """Take one step by rules 1 to 3, and return True if the store is filled."""
         peers = self._stores.list_peers()
         filled = await self._find_filled(peers)
-        sources = {name: views for name, views in (filled or peers).items() if any(map(is_up, views))}
+        awaited = self._add_restarting(filled, peers)
+        sources = {name: views for name, views in (awaited or peers).items() if any(map(is_up, views))}
         untried = sources.keys() - self._backoffs.keys()
         has_tried_enough = not untried or len(self._backoffs) >= _SOURCES_MAX
-        if has_tried_enough and (not filled or await self._has_prior_rows()):
+        if has_tried_enough and (not awaited or await self._has_prior_rows()):
             has_seen_filled_store = bool(self._down_since)
             if has_seen_filled_store or self._backoffs:  # Otherwise this is the first store of a new cluster.
                 logger.warning("keyspace %s may be behind, because no other store could be copied", self._keyspace)
             return True
         if not sources:
             self._set_wait_reason(
-                f"waiting up to {DOWN_SECONDS_MAX:g} s to copy the keyspace {self._keyspace} from {min(filled)}, which "
-                "is down; start it, or run `nodetool removenode` to end the wait without its rows"
+                f"waiting to copy the keyspace {self._keyspace} from the store {min(awaited)}, which is down or "
+                f"restarting; after {DOWN_SECONDS_MAX:g} s or `nodetool removenode`, this store gives up its rows"
             )
             return False
         ends_at = {name: self._backoffs.get(name, _Backoff()).ends_at for name in sources}
@@ -172,12 +194,25 @@ class Filler:
         if not due:
             return False
         name = min(due, key=lambda name: (ends_at[name], get_preference(sources[name][0])))
-        return await self._try_source(name, sources[name])
+        if await self._try_source(name, sources[name]):
+            await self._repair_misses()
+            return True
+        if name in filled:  # The copy may have taken long.
+            self._source_seen_at[name] = self._clock()
+        return False
 
-    async def _find_filled(self, peers: dict[str, list[EndpointView]]) -> dict[str, list[EndpointView]]:
+    def _add_restarting(self, filled: _Members, peers: _Members) -> _Members:
+        """Return ``filled`` and the stores that may be restarting. Those have no member to copy from yet."""
+        now, seen_at = self._clock(), self._source_seen_at
+        for name, views in peers.items():
+            if any(map(is_up, filled.get(name, ()))) or (name in seen_at and any(map(self._stores.is_filling, views))):
+                seen_at[name] = now
+        return {name: [] for name in seen_at if now - seen_at[name] < RESTART_SECONDS_MAX} | filled
+
+    async def _find_filled(self, peers: _Members) -> _Members:
         """Return the filled members of each other store that are up, or have been down only briefly."""
         # The mark of a new store may arrive later than the stop of the store that it has replaced.
-        filling = [view for views in peers.values() for view in views if self._stores.get_mark(view) is Mark.FILLING]
+        filling = [view for views in peers.values() for view in views if self._stores.is_filling(view)]
         replies = await self._describe_all(filling, _SURVEY_SECONDS)
         filled = defaultdict(list)
         for name, views in peers.items():
@@ -211,18 +246,15 @@ class Filler:
 
     async def _try_source(self, name: str, views: list[EndpointView]) -> bool:
         self._set_wait_reason(
-            f"repairing the keyspace {self._keyspace} from the store {name}; if that store is broken, stopping it ends "
-            "the wait for its rows"
+            f"repairing the keyspace {self._keyspace} from the store {name}; if the log shows that it is broken, "
+            "stopping it ends the wait, but gives up the rows that only it has"
         )
         await self._wait_until_known()
         with suppress(TimeoutError):  # A repair skips a member that has not replied to a probe yet.
             async with asyncio.timeout(_PROBE_INTERVALS_MAX * self._member.config.interval_seconds):
                 while not self._member.is_alive(views[0].endpoint):  # noqa: ASYNC110 - polls the member
                     await asyncio.sleep(_POLL_SECONDS_MIN)
-        try:
-            problem = await self._copy(views[0].endpoint, is_retry=name in self._backoffs)
-        except RepairError as error:
-            problem = str(error)
+        problem = await self._copy([views[0].endpoint], is_retry=name in self._backoffs)
         if not problem and not await self._is_any_running(views):
             problem = "it has stopped or restarted"
         if not problem or not self._backoffs:  # A request for each retry would end the backoff of the repairs.
@@ -234,7 +266,7 @@ class Filler:
             backoff.seconds = min(2 * backoff.seconds, _BACKOFF_SECONDS_MAX)
         return not problem
 
-    async def _copy(self, endpoint: str, *, is_retry: bool) -> str:
+    async def _copy(self, endpoints: list[str], *, is_retry: bool) -> str:
         """Copy by rule 5, and return the reason why that has not filled the store, or an empty string."""
 
         def report_progress(update: RepairUpdate) -> None:
@@ -244,8 +276,11 @@ class Filler:
         store, previous_count = self._service.scanned_stores[self._keyspace], math.inf
         while True:  # The number of rejected rows falls with each pass.
             count_before = store.rejection_count
-            updates = self._service.repair(self._keyspace, RepairOptions(peers=(endpoint,)))
-            result = await finish_repair(updates, report_progress)
+            updates = self._service.repair(self._keyspace, RepairOptions(peers=tuple(endpoints)))
+            try:
+                result = await finish_repair(updates, report_progress)
+            except RepairError as error:
+                return str(error)
             if result.state is RepairState.COMPLETED:
                 return ""
             has_only_skipped_rows = all(isinstance(fault, RowFault) for fault in result.faults)
@@ -260,6 +295,15 @@ class Filler:
                 return ""
             previous_count = rejected_count
 
+    async def _repair_misses(self) -> None:
+        """Apply rule 9. One attempt must do, or a single broken store would stop every rollout."""
+        if self._prior_rows.exist or not self._shared.has_unrepaired_miss:
+            return
+        filled = await self._find_filled(self._stores.list_peers())
+        endpoints = [views[0].endpoint for views in filled.values() if views[0].alive]
+        if len(endpoints) > 1 and (problem := await self._copy(endpoints, is_retry=False)):
+            logger.warning("keyspace %s may lack writes that its source has missed: %s", self._keyspace, problem)
+
     # --- requests to peers ---
 
     async def _wait_until_known(self) -> None:
@@ -268,6 +312,8 @@ class Filler:
         deadline = self._clock() + _SURVEY_SECONDS
         while (seconds := deadline - self._clock()) > 0:
             replies = await self._describe_all(views, seconds)
+            if any(reply.caller_was_empty for reply in replies.values()):
+                self._conclude(had_rows=False)
             views = [view for view in views if view.endpoint in replies and not replies[view.endpoint].knows_caller]
             if not views:
                 return

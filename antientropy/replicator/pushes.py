@@ -172,7 +172,7 @@ class PushSender:
             raise ServiceStoppedError(f"{result} before the gossiper stopped; the write is not undone")
         up_count = sum(bool(target.endpoints) for target in self._targets.values())
         raise TimeoutError(
-            f"{result} within {timeout_seconds:g} s ({up_count} up); the write is not undone, and may still arrive"
+            f"{result} within {timeout_seconds:g} s ({up_count} up); the write is not undone (see the log)"
         )
 
     async def follow_members(self) -> None:
@@ -219,10 +219,11 @@ class PushSender:
                 self._targets.pop(name).cancel()
             if name not in peers:
                 self._outbox.close_queue(name)
+        up_stores = [name for name, views in peers.items() if any(map(is_up, views))]
         for name, views in peers.items():
             if name not in self._targets:
                 self._targets[name] = _Target(name)
-                self._outbox.open_queue(name, self._loop.time())
+                self._outbox.open_queue(name, up_stores, self._loop.time())
             self._targets[name].set_members(views)
 
     def _may_have_restarted(self, target: _Target, views: list[EndpointView]) -> bool:

@@ -19,6 +19,8 @@ class Mark(Enum):
     """The gossiped state of a member's store. Its health would not do, because the application changes that too."""
 
     FILLING = "filling"
+    EMPTY = "empty"
+    """The store is being filled, and is known to have had no rows."""
     FILLED = "filled"
     UNKNOWN = "unknown"
     """The member does not fill its store, because its automatic repairs are off."""
@@ -63,6 +65,10 @@ class Stores:
         if text is None and view.generation and view.serving:
             return Mark.FILLED
         return next((mark for mark in Mark if mark.value == text), Mark.UNKNOWN)
+
+    def is_filling(self, view: EndpointView) -> bool:
+        """Return True if a member is up, and its mark says that it is waiting for its store to be filled."""
+        return is_up(view) and self.get_mark(view) in {Mark.FILLING, Mark.EMPTY}
 
     def get_name(self, view: EndpointView) -> str | None:
         """Return the name of the store that a member serves, or None if it serves none.

@@ -7,22 +7,27 @@
 3. A push is missed. The first miss of a store is urgent, and so is the first success after misses. Those in between
    wait for the backoff.
 4. A member that was cut off learns of an attempt that had started before its own request. It repeats the request.
+
+It also keeps two facts for ``filling`` that must outlast the members concerned: whether a write may have been missed
+since the last complete repair, and which stores have started empty and are not filled yet.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
 from antientropy.core.repair_status import RepairStatus
 from antientropy.gossip import build_gossip_key, publish_changes
-from antientropy.replicator.replicas import Stores, has_stopped, is_up
+from antientropy.replicator.replicas import Mark, Stores, get_identity, has_stopped, is_up
 from gossiper import AsyncGossiper, EndpointView, EventsMissed, GossipError
 
 #: The prefix of the gossiped status of a member that is coordinating a repair.
 _REPAIRING_MARK: Final = "repairing:"
+_TIME_PATTERN: Final = re.compile(r"[0-9]{1,20}")
 
 
 class SharedStatus:
@@ -45,6 +50,10 @@ class SharedStatus:
         self.member: Final = member
         self._stores = Stores(member, keyspace)
         self._key = build_gossip_key("REPAIRS_", keyspace)
+        self._miss_key = build_gossip_key("MISSED_", keyspace)
+        self._miss_settled_from = 0
+        """The time from which a complete repair covers all known misses. Members gossip it, and keep the highest."""
+        self._empty_stores: set[str] = set()
         self._clock = asyncio.get_running_loop().time
         self.status = RepairStatus()
         self._attempted_at = self._clock()
@@ -91,11 +100,31 @@ class SharedStatus:
         was_missed = store in self._stores_with_miss
         if is_missed:
             self._stores_with_miss.add(store)
+            self._record_possible_miss()
             self.request_repair(is_urgent=not was_missed)
         elif was_missed:
             self._stores_with_miss.remove(store)
             if self.status.is_owed:
                 self.request_repair()
+
+    def _record_possible_miss(self) -> None:
+        """Record that some store may lack a write, which only a later repair will bring."""
+        self._merge_miss(self.status.attempt.started_at + 1)
+
+    def _merge_miss(self, settled_from: int) -> None:
+        if settled_from > self._miss_settled_from:
+            self._miss_settled_from = settled_from
+            self._has_changed.set()
+
+    @property
+    def has_unrepaired_miss(self) -> bool:
+        """Whether even a filled store may lack a write."""
+        return self._miss_settled_from > self.status.completion.started_at
+
+    def was_empty(self, endpoint: str) -> bool:
+        """Return True if the store of a member has been marked as empty, and not as filled since."""
+        view = self._up_views.get(endpoint)
+        return view is not None and self._stores.get_name(view) in self._empty_stores
 
     @property
     def is_repairing(self) -> bool:
@@ -118,7 +147,7 @@ class SharedStatus:
     def load(self) -> None:
         """Adopt the status of the cluster that this member has joined. The members that it finds are no arrivals."""
         for views in self._stores.list_all().values():
-            for view in views:
+            for view in sorted(views, key=get_identity):  # The mark of the latest member counts.
                 self._merge_view(view)
                 if is_up(view):
                     self._up_views[view.endpoint] = view
@@ -139,6 +168,13 @@ class SharedStatus:
 
     def _merge_view(self, view: EndpointView) -> None:
         self.update(RepairStatus.decode(view.metadata.get(self._key, "").removeprefix(_REPAIRING_MARK)))
+        if _TIME_PATTERN.fullmatch(settled_from := view.metadata.get(self._miss_key, "")):
+            self._merge_miss(int(settled_from))
+        name, mark = self._stores.get_name(view), self._stores.get_mark(view)
+        if name is not None and mark is Mark.FILLED:
+            self._empty_stores.discard(name)
+        elif name is not None and mark is Mark.EMPTY and is_up(view) and name not in self._empty_stores:
+            self._empty_stores = {name} | (self._empty_stores & self._stores.list_all().keys())
 
     def _track_member(self, view: EndpointView) -> None:
         """Apply rules 1 and 2."""
@@ -146,6 +182,7 @@ class SharedStatus:
         has_restarted = old is not None and old.generation != view.generation
         is_convicted = not is_up(view) and not has_stopped(view)
         if old is not None and old.alive and (has_restarted or is_convicted):
+            self._record_possible_miss()
             self.request_repair()
         name = self._stores.get_name(view)
         if name is None or not is_up(view):
@@ -165,5 +202,8 @@ class SharedStatus:
     async def publish(self) -> None:
         """Publish the status if it has changed."""
         mark = _REPAIRING_MARK if self._repair_count else ""
+        values = {self._key: mark + self.status.encode()}
+        if self._miss_settled_from:
+            values[self._miss_key] = str(self._miss_settled_from)
         with suppress(GossipError):  # Gossip has ended, so the others repair this store when it returns.
-            await publish_changes(self.member, {self._key: mark + self.status.encode()})
+            await publish_changes(self.member, values)

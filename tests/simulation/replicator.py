@@ -310,7 +310,7 @@ class ReplicatorSimulation:
         if self._is_cut_off(worker):
             self._exempt.update(worker.writes)
         if not self._list_workers(worker.store):
-            worker.store.witnesses = []  # With a part of the rows, a durable store no longer counts as new.
+            worker.store.witnesses = []  # The peers may not have learned yet that it was empty.
         with suppress(DeliveryError):
             await (self._cluster.stop if ending == "stop" else self._cluster.kill)(worker.member)
 

@@ -76,7 +76,7 @@ def test_new_store_backs_off_until_its_broken_source_is_stopped(
         assert (len(new.rows), a.member.endpoint in new.member.not_ready_reason()) == (2, True)
         assert 5 <= len(a.scanned_at) <= 12
         await cluster.stop(a.member)
-        await cluster.wait_until(new.is_ready, timeout_seconds=3)
+        await cluster.wait_until(new.is_ready, timeout_seconds=17)
         assert "may be behind" in caplog.text
 
 
@@ -310,3 +310,57 @@ def test_last_write_of_a_member_that_learns_late_of_a_new_store_is_kept() -> Non
         await cluster.stop(writer.member)
         await cluster.stop(source.member)
         assert new.rows == writer.rows
+
+
+# -- reloads, and sources that are behind ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("ending", ["stop", "kill"])
+@pytest.mark.parametrize("name", [None, "db"])
+def test_new_store_waits_for_a_source_that_restarts(name: str | None, ending: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        source, new = SlowStore(ROWS, HOUR, name=name), Store({}, HOUR)
+        source.scan_seconds = 30
+        for store in source, new:
+            await add_worker(cluster, store)
+        await asyncio.sleep(20)
+        await getattr(cluster, ending)(source.member)
+        await asyncio.sleep(5)
+        await cluster.restart(source.member, wait=False)
+        await cluster.wait_until(new.is_ready, timeout_seconds=120)
+        assert new.rows == ROWS
+
+
+@pytest.mark.parametrize("name", [None, "db"])
+def test_store_counts_as_empty_across_restarts_until_it_is_filled(name: str | None) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), Store({}, HOUR, name=name)
+        a.scan = fail
+        await add_worker(cluster, new)
+        await a.replicator.deliver([("key", 1, "v")])
+        for was_filled in False, True:
+            a.scan = fail
+            await cluster.stop(new.member)
+            await cluster.restart(new.member, wait=False)
+            await asyncio.sleep(5)
+            assert new.is_ready() == was_filled
+            a.scan = a.list_rows
+            await cluster.wait_until(new.is_ready)
+
+
+@pytest.mark.parametrize("fault", ["writer stops", "writer crashes", "slow merge"])
+def test_new_store_gets_an_acknowledged_row_that_its_source_has_missed(fault: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (behind, _, writer), new = await start_filled(cluster, 3), Store({}, HOUR)
+        behind.merge_seconds = 60 if fault == "slow merge" else 0
+        behind.merge = fail
+        await writer.replicator.deliver([("key", 1, "v")])
+        if fault != "slow merge":
+            await (cluster.stop if fault == "writer stops" else cluster.kill)(writer.member)
+        await asyncio.sleep(8)
+        await add_worker(cluster, new)
+        await cluster.wait_until(lambda: new.is_ready() or "key" in new.rows)
+        assert "key" in new.rows

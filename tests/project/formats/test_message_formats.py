@@ -238,8 +238,13 @@ def test_mark_and_description_of_a_replicator() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         member = await cluster.start_node(setup=Store({}, 3600).attach)
+        peer = await cluster.start_node(setup=Store({}).attach)
+        await cluster.converged()
+        await cluster.kill(peer)
+        await cluster.converged()
         reply = await member.call(member.endpoint, "replicator/kv/describe", A, GENERATION, 0)
-        written = select_metadata(member, "FILLED_") | {"marks": ",".join(mark.value for mark in Mark)}
+        written = select_metadata(member, "FILLED_") | select_metadata(member, "MISSED_")
+        written["marks"] = ",".join(mark.value for mark in Mark)
         written["push_id"] = str(compute_push_id(b"scity", VERSION))
         written["description"] = json.dumps(reply | {"generation": GENERATION, "wait_reason": "text"})
         with check_values("replicator_filling", written) as sample:
