@@ -181,12 +181,14 @@ class Filler:
         if has_tried_enough and (not awaited or await self._has_prior_rows()):
             has_seen_filled_store = bool(self._down_since)
             if has_seen_filled_store or self._backoffs:  # Otherwise this is the first store of a new cluster.
-                logger.warning("keyspace %s may be behind, because no other store could be copied", self._keyspace)
+                logger.warning(
+                    "keyspace %s may be behind or incomplete: no other store could be copied", self._keyspace
+                )
             return True
         if not sources:
             self._set_wait_reason(
-                f"waiting to copy the keyspace {self._keyspace} from the store {min(awaited)}, which is down or "
-                f"restarting; after {DOWN_SECONDS_MAX:g} s or `nodetool removenode`, this store gives up its rows"
+                f"waiting for the rows of keyspace {self._keyspace} from the store {min(awaited)}, which is down or "
+                "restarting; unless it returns soon, or after `nodetool removenode`, this store is ready without them"
             )
             return False
         ends_at = {name: self._backoffs.get(name, _Backoff()).ends_at for name in sources}
