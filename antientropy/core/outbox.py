@@ -42,20 +42,20 @@ class Receipt:
         return sum(count == self.row_count for count in self.merged_counts.values())
 
 
-@dataclass(slots=True, eq=False)
 class Entry:
-    """One pushed row, as its encoded key, its version and its encoded value."""
+    """One pushed row, as its encoded key, its version and its encoded value.
 
-    row: tuple[bytes, int, bytes]
-    receipt: Receipt | None = None
-    offset: int = 0
-    """The size of all rows that the outbox has received, up to and including this one."""
-    added_at: float = 0.0
+    Attributes:
+        size_bytes: The memory that the entry takes. Every queue reads it, so it is computed only once.
+        offset: The size of all rows that the outbox has received, up to and including this one.
+    """
 
-    @property
-    def size_bytes(self) -> int:
-        """The memory that the entry takes."""
-        return len(self.row[0]) + len(self.row[2]) + _ROW_OVERHEAD_BYTES
+    __slots__ = ("added_at", "offset", "receipt", "row", "size_bytes")
+
+    def __init__(self, row: tuple[bytes, int, bytes], receipt: Receipt | None = None) -> None:
+        self.row, self.receipt = row, receipt
+        self.size_bytes = len(row[0]) + len(row[2]) + _ROW_OVERHEAD_BYTES
+        self.offset, self.added_at = 0, 0.0
 
 
 class Outbox:

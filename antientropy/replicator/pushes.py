@@ -46,7 +46,7 @@ from peerkit.logs import LogLimiter, get_logger
 logger = get_logger(__name__)
 
 #: The size at which a call ends. With the largest row added, its arguments still fit.
-CALL_BYTES: Final = 256 * 1024
+CALL_BYTES: Final = 288 * 1024
 #: The size of the rows that may wait for the event loop, and that of the hints of all stores.
 QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The number of failures in a row that count as a miss. Two workers in a row may be stopping during a reload.
