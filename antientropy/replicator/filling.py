@@ -1,7 +1,7 @@
 """Fills a store when its replicator starts, and keeps the member from being ready until then.
 
 A rollout stops the old stores once the new ones are ready, so a store that is ready too soon loses the rows for good.
-Each member gossips a :class:`~antientropy.replicator.replicas.Mark`. A *copy* is a repair with one other store, the
+Each member gossips a :class:`~antientropy.replicator.replicas.Mark`. A *copy* is a repair with another store, the
 *source*. These rules hold:
 
 1. The sources are the filled stores. If there is none, any store may have rows, and is a source.
@@ -188,7 +188,7 @@ class Filler:
         if not sources:
             self._set_wait_reason(
                 f"waiting for the rows of keyspace {self._keyspace} from the store {min(awaited)}, which is down or "
-                "restarting; unless it returns soon, or after `nodetool removenode`, this store is ready without them"
+                "restarting; the wait ends without the rows if it stays away, or after `nodetool removenode`"
             )
             return False
         ends_at = {name: self._backoffs.get(name, _Backoff()).ends_at for name in sources}
@@ -197,7 +197,7 @@ class Filler:
             return False
         name = min(due, key=lambda name: (ends_at[name], get_preference(sources[name][0])))
         if await self._try_source(name, sources[name]):
-            await self._repair_misses()
+            await self._repair_misses(name)
             return True
         if name in filled:  # The copy may have taken long.
             self._source_seen_at[name] = self._clock()
@@ -207,7 +207,9 @@ class Filler:
         """Return ``filled`` and the stores that may be restarting. Those have no member to copy from yet."""
         now, seen_at = self._clock(), self._source_seen_at
         for name, views in peers.items():
-            if any(map(is_up, filled.get(name, ()))) or (name in seen_at and any(map(self._stores.is_filling, views))):
+            # A source that has returned empty is not worth waiting for, and may be waiting for this store.
+            is_catching_up = any(is_up(view) and self._stores.get_mark(view) is Mark.FILLING for view in views)
+            if any(map(is_up, filled.get(name, ()))) or (name in seen_at and is_catching_up):
                 seen_at[name] = now
         return {name: [] for name in seen_at if now - seen_at[name] < RESTART_SECONDS_MAX} | filled
 
@@ -237,7 +239,8 @@ class Filler:
         return now - down_since
 
     async def _has_prior_rows(self) -> bool:
-        if self._prior_rows.exist is None:  # No copy has scanned the store.
+        if self._prior_rows.exist is None:  # No copy has asked the peers, or scanned the store.
+            await self._survey_peers()
             try:
                 await self._application.scan(lambda _: None, lambda _: None)
             except StoreError:
@@ -251,11 +254,7 @@ class Filler:
             f"repairing the keyspace {self._keyspace} from the store {name}; if the log shows that it is broken, "
             "stopping it ends the wait, but gives up the rows that only it has"
         )
-        await self._wait_until_known()
-        with suppress(TimeoutError):  # A repair skips a member that has not replied to a probe yet.
-            async with asyncio.timeout(_PROBE_INTERVALS_MAX * self._member.config.interval_seconds):
-                while not self._member.is_alive(views[0].endpoint):  # noqa: ASYNC110 - polls the member
-                    await asyncio.sleep(_POLL_SECONDS_MIN)
+        await self._survey_peers()
         problem = await self._copy([views[0].endpoint], is_retry=name in self._backoffs)
         if not problem and not await self._is_any_running(views):
             problem = "it has stopped or restarted"
@@ -275,6 +274,10 @@ class Filler:
             if not is_retry or update.statistics.rows_optimal:  # Failing again must not prolong start().
                 self._set_progress(self._progress + 1)
 
+        with suppress(TimeoutError):  # A repair skips a member that has not replied to a probe yet.
+            async with asyncio.timeout(_PROBE_INTERVALS_MAX * self._member.config.interval_seconds):
+                while not all(map(self._member.is_alive, endpoints)):  # noqa: ASYNC110 - polls the member
+                    await asyncio.sleep(_POLL_SECONDS_MIN)
         store, previous_count = self._service.scanned_stores[self._keyspace], math.inf
         while True:  # The number of rejected rows falls with each pass.
             count_before = store.rejection_count
@@ -297,19 +300,19 @@ class Filler:
                 return ""
             previous_count = rejected_count
 
-    async def _repair_misses(self) -> None:
+    async def _repair_misses(self, source: str) -> None:
         """Apply rule 9. One attempt must do, or a single broken store would stop every rollout."""
         if self._prior_rows.exist or not self._shared.has_unrepaired_miss:
             return
         filled = await self._find_filled(self._stores.list_peers())
-        endpoints = [views[0].endpoint for views in filled.values() if views[0].alive]
-        if len(endpoints) > 1 and (problem := await self._copy(endpoints, is_retry=False)):
+        endpoints = {name: views[0].endpoint for name, views in filled.items() if is_up(views[0])}
+        if endpoints.keys() - {source} and (problem := await self._copy(list(endpoints.values()), is_retry=False)):
             logger.warning("keyspace %s may lack writes that its source has missed: %s", self._keyspace, problem)
 
     # --- requests to peers ---
 
-    async def _wait_until_known(self) -> None:
-        """Apply rule 8, as far as the peers reply in time."""
+    async def _survey_peers(self) -> None:
+        """Apply rule 8, and ask whether this store was empty (rule 6), as far as the peers reply in time."""
         views = [view for views in self._stores.list_peers().values() for view in views]
         deadline = self._clock() + _SURVEY_SECONDS
         while (seconds := deadline - self._clock()) > 0:

@@ -172,7 +172,7 @@ class PushSender:
             raise ServiceStoppedError(f"{result} before the gossiper stopped; the write is not undone")
         up_count = sum(bool(target.endpoints) for target in self._targets.values())
         raise TimeoutError(
-            f"{result} within {timeout_seconds:g} s ({up_count} up); the write is not undone (see the log)"
+            f"{result} within {timeout_seconds:g} s ({up_count} up); the write is not undone, and may still arrive"
         )
 
     async def follow_members(self) -> None:
@@ -349,6 +349,7 @@ class PushSender:
 
     def _reject(self, target: _Target, entry: Entry, problem: str) -> None:
         self._outbox.remove(target.name, [entry], is_merged=False)
+        self._shared.record_possible_miss()
         self._shared.request_repair(is_urgent=False)  # The repair will probably fail too, so its backoff must stay.
         self._metrics.increment("antientropy_missed_pushes_total", keyspace=self._keyspace)
         message = "keyspace %s: the store %s has rejected the key %s, which is left to the repair: %s"

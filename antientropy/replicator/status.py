@@ -100,14 +100,14 @@ class SharedStatus:
         was_missed = store in self._stores_with_miss
         if is_missed:
             self._stores_with_miss.add(store)
-            self._record_possible_miss()
+            self.record_possible_miss()
             self.request_repair(is_urgent=not was_missed)
         elif was_missed:
             self._stores_with_miss.remove(store)
             if self.status.is_owed:
                 self.request_repair()
 
-    def _record_possible_miss(self) -> None:
+    def record_possible_miss(self) -> None:
         """Record that some store may lack a write, which only a later repair will bring."""
         self._merge_miss(self.status.attempt.started_at + 1)
 
@@ -182,7 +182,7 @@ class SharedStatus:
         has_restarted = old is not None and old.generation != view.generation
         is_convicted = not is_up(view) and not has_stopped(view)
         if old is not None and old.alive and (has_restarted or is_convicted):
-            self._record_possible_miss()
+            self.record_possible_miss()
             self.request_repair()
         name = self._stores.get_name(view)
         if name is None or not is_up(view):

@@ -350,6 +350,49 @@ def test_store_counts_as_empty_across_restarts_until_it_is_filled(name: str | No
             await cluster.wait_until(new.is_ready)
 
 
+def test_peer_that_is_no_source_remembers_that_a_store_was_empty() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await add_worker(cluster, Store({}))
+        (a,), new = await start_filled(cluster, 1), Store({}, HOUR)
+        a.scan = fail
+        await add_worker(cluster, new)
+        await a.replicator.deliver([("key", 1, "v")], stores=2)
+        await cluster.kill(a.member)
+        await cluster.converged()
+        await cluster.stop(new.member)
+        await cluster.restart(new.member, wait=False)
+        await asyncio.sleep(30)
+        assert not new.is_ready()
+
+
+@pytest.mark.parametrize("mark", ["filling", "empty"])
+def test_source_that_is_catching_up_is_awaited_unless_it_is_empty(mark: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), Store({}, HOUR)
+        a.scan = fail
+        await add_worker(cluster, new)
+        await cluster.kill(a.member)
+        a.interval_seconds = None
+        await cluster.restart(a.member, wait=False)
+        await a.member.publish({MARK_KEY: mark})
+        await asyncio.sleep(40)
+        assert new.is_ready() == (mark == "empty")
+
+
+def test_new_store_gets_a_row_that_its_source_has_rejected() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (behind, _, writer), new = await start_filled(cluster, 3), Store({}, HOUR)
+        behind.reject("key".__eq__)
+        await writer.replicator.deliver([("key", 1, "v"), ("other", 1, "v")])
+        await asyncio.sleep(8)
+        await add_worker(cluster, new)
+        await cluster.wait_until(new.is_ready)
+        assert "key" in new.rows
+
+
 @pytest.mark.parametrize("fault", ["writer stops", "writer crashes", "slow merge"])
 def test_new_store_gets_an_acknowledged_row_that_its_source_has_missed(fault: str) -> None:
     @in_cluster
