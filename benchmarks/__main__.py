@@ -53,6 +53,7 @@ TIMED: Final = (
     "shared_map",
     "calls",
     "own_store",
+    "store_fill",
     "pushes",
     "store_scans",
 )

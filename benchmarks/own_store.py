@@ -1,6 +1,6 @@
 """Measure what a Replicator costs: CPU time beside a bare scan, memory by the size of the values, and bytes.
 
-Usage: ``python -m benchmarks.own_store [--rows N] [--differences N] [--runs N] [--fill-rows N] [--only P] [--json]``
+Usage: ``python -m benchmarks.own_store [--rows N] [--differences N] [--runs N] [--only P] [--json]``
 
 Each of two replicas is a process with a SQLite table. The CPU time is that of the whole process, including gossip.
 """
@@ -27,7 +27,7 @@ from antientropy import RepairState, RepairStatistics, Replicator
 from benchmarks.common import Json, create_parser, format_table, print_result
 from gossiper import Gossiper
 
-PARTS: Final = ("fill", "repairs", "memory")
+PARTS: Final = ("repairs", "memory")
 VALUE_BYTES: Final = 100
 LARGE_VALUE_BYTES: Final = 10_000
 UPSERT: Final = """
@@ -56,10 +56,10 @@ class Node:
         return cls.gossiper.endpoint
 
     @classmethod
-    def repair(cls) -> RepairStatistics:
+    def repair(cls, expected: RepairState = RepairState.COMPLETED) -> RepairStatistics:
         """Repair both replicas."""
         result = cls.replicator.repair()
-        assert (result.state, result.statistics.pairs_compared) == (RepairState.COMPLETED, 1), result.message
+        assert (result.state, result.statistics.pairs_compared) == (expected, 1), result.message
         return result.statistics
 
     @classmethod
@@ -91,9 +91,7 @@ def read_peak_megabytes() -> float:
 
 
 @contextmanager
-def start_replicas(
-    row_count: int, value_bytes: int, *, is_second_empty: bool = False
-) -> Iterator[tuple[list[ProcessPoolExecutor], list[Path]]]:
+def start_replicas(row_count: int, value_bytes: int) -> Iterator[tuple[list[ProcessPoolExecutor], list[Path]]]:
     context, rng = get_context("spawn"), Random(1)
     with TemporaryDirectory() as directory, ProcessPoolExecutor(1, context) as a, ProcessPoolExecutor(1, context) as b:
         for node in a, b:
@@ -102,10 +100,7 @@ def start_replicas(
         merge(
             paths[0], ((f"key{number:09}", time.time_ns(), rng.randbytes(value_bytes)) for number in range(row_count))
         )
-        if is_second_empty:
-            merge(paths[1], [])
-        else:
-            shutil.copy(paths[0], paths[1])
+        shutil.copy(paths[0], paths[1])
         b.submit(Node.start, paths[1], [a.submit(Node.start, paths[0], []).result()]).result()
         yield [a, b], paths
         for node in a, b:
@@ -140,15 +135,6 @@ def measure_repairs(row_count: int, difference_count: int, run_count: int) -> Js
     }
 
 
-def measure_fill(row_count: int) -> Json:
-    with start_replicas(row_count, VALUE_BYTES, is_second_empty=True) as (nodes, paths):
-        before = sum(node.submit(time.process_time).result() for node in nodes)
-        nodes[1].submit(Node.repair).result()
-        cpu_seconds = sum(node.submit(time.process_time).result() for node in nodes) - before
-        assert sum(1 for _ in scan(paths[1])) == row_count
-    return {f"filling an empty replica with {row_count:,} rows, CPU s of both": cpu_seconds}
-
-
 def measure_memory(row_count: int, value_bytes: int) -> Json:
     with start_replicas(row_count, value_bytes) as (nodes, _):
         nodes[0].submit(Node.repair).result()
@@ -164,13 +150,10 @@ def main() -> None:
     parser.add_argument("--rows", type=int, default=1_000_000, help="rows per replica (default: %(default)s)")
     parser.add_argument("--differences", type=int, default=1000, help="changed rows (default: %(default)s)")
     parser.add_argument("--runs", type=int, default=5, help="repetitions (default: %(default)s)")
-    parser.add_argument("--fill-rows", type=int, default=1_000_000, help="rows to fill in (default: %(default)s)")
     parser.add_argument("--only", choices=PARTS, help="measure only this part")
     options = parser.parse_args()
     parts = [options.only] if options.only else PARTS
     figures: Json = {}
-    if "fill" in parts:
-        figures |= measure_fill(options.fill_rows)
     if "repairs" in parts:
         figures |= measure_repairs(options.rows, options.differences, options.runs)
     if "memory" in parts:

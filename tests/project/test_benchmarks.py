@@ -72,7 +72,9 @@ def test_memory_of_a_replicator_does_not_grow_with_the_values() -> None:
 
 @pytest.mark.soak
 def test_filling_an_empty_replica_is_timed_alone() -> None:
-    (cpu_seconds,) = run_benchmark("own_store", "--fill-rows=1000", "--only=fill")["figures"].values()
+    cpu_seconds = min(
+        case["repair_seconds"] for case in run_benchmark("store_fill", "--rows=1000", "--runs=1")["cases"]
+    )
     assert cpu_seconds > 0
 
 
