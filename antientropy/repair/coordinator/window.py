@@ -19,8 +19,8 @@ from typing import Final
 
 from antientropy.core.rows import RowBatch
 
-#: A window ends with the chunk that reaches one of these limits. It then takes about 30 MB while it is merged.
-WINDOW_ROWS: Final = 32_768
+#: A window ends with the chunk that reaches one of these limits. It then takes up to 50 MB while it is merged.
+WINDOW_ROWS: Final = 65_536
 WINDOW_BYTES: Final = 8 * 1024 * 1024
 #: The age at which the next chunk ends a window, and the time that merging a window should take.
 WINDOW_SECONDS: Final = 5.0
