@@ -93,7 +93,7 @@ class Attachments:
             logger.warning("this member has started, but is not ready: %s", remaining)
 
     async def _enter_standby(self) -> None:
-        self._runner.set_standby(is_on_standby=True)
+        self._runner.health.set_standby(is_on_standby=True)
         await self._calls.wait_for_application_handlers()
 
 

@@ -106,7 +106,7 @@ class DirectCalls:
         if not callable(function):
             arguments.reject_type("a handler", function, "a function")
         self._registrations.add_handler(name, function)
-        if attaching_to.get() is self and self._runner.is_on_standby:
+        if attaching_to.get() is self and self._runner.health.is_on_standby:
             self._attachment_handlers.add(name)
         self.announce_handlers()
 
@@ -210,7 +210,7 @@ class DirectCalls:
         if (handler := self._registrations.handlers.get(request.handler)) is None:
             detail = f"has no handler named {request.handler[: limits.HANDLER_NAME_BYTES_MAX]!r}"
             return CallResponse(outcome=CallResponse.OUTCOME_UNKNOWN_HANDLER, detail=detail)
-        if self._runner.is_on_standby and request.handler not in self._attachment_handlers:
+        if self._runner.health.is_on_standby and request.handler not in self._attachment_handlers:
             return CallResponse(outcome=CallResponse.OUTCOME_NOT_RUNNING, detail="is starting, stopping or on standby")
         # Each handler has its own limit, so that a slow one cannot lock out the others.
         counts, name = self._running_counts, request.handler
@@ -246,7 +246,7 @@ class DirectCalls:
 
     def _report_failure(self, request: CallRequest, error: BaseException) -> CallResponse:
         # In every orderly stop, calls can reach an attachment that is closing.
-        if not (isinstance(error, NotRunningError) and self._runner.is_on_standby):
+        if not (isinstance(error, NotRunningError) and self._runner.health.is_on_standby):
             with deferred_logging():
                 logger.error("the handler %r raised an exception", request.handler, exc_info=error)
         return _describe_exception(error)

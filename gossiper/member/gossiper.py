@@ -582,7 +582,7 @@ class AsyncGossiper(GossiperBase):
         """
         name, payload = arguments.check_text("name", name, PublishError), arguments.check_payload(payload)
         runner = self._runner
-        while runner.running and not runner.engine.stopped and not runner.engine.rumours.has_room:  # noqa: ASYNC110 - polls the engine
+        while runner.is_gossiping and not runner.engine.rumours.has_room:  # noqa: ASYNC110 - polls the engine
             await asyncio.sleep(BATCH_SECONDS)
         runner.execute(Broadcast(UserEvent(self.endpoint, name, payload)))
 

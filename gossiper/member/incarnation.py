@@ -73,7 +73,7 @@ class Incarnation:
         """Start the protocol and the attachments. A failure releases all resources."""
         runner = self.runner
         self.stage = Stage.STARTING
-        runner.is_on_standby = standby or bool(self._registrations.attachments)
+        runner.health.is_on_standby = standby or bool(self._registrations.attachments)
         runner.announced_handlers = self.calls.build_announcement()
         if not self._loop.own_thread or not self._loop.is_protocol_thread():
             self._application_loop = asyncio.get_running_loop()
@@ -99,8 +99,8 @@ class Incarnation:
             raise NotRunningError("the gossiper was stopped while it was starting")
         self.stage = Stage.STANDBY if standby else Stage.ACTIVE
         self.calls.announce_handlers()
-        if self.runner.is_on_standby and not standby:
-            self.runner.set_standby(is_on_standby=False)
+        if self.runner.health.is_on_standby and not standby:
+            self.runner.health.set_standby(is_on_standby=False)
 
     def _begin_stop(self) -> None:
         if self.is_in_use:

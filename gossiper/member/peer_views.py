@@ -89,7 +89,7 @@ async def collect_phi_report(runner: ProtocolRunner, timeout_seconds: float) -> 
     engine = runner.engine
     queries: list[tuple[str, str]] = []
     peers = [member for member in engine.state.table if member is not engine.state.table.local]
-    if engine.state.table.has_verdicts and runner.running and not engine.stopped:
+    if engine.state.table.has_verdicts and runner.is_gossiping:
         for member in sorted(peers, key=lambda member: (member.liveness is Liveness.ALIVE, member.endpoint)):
             if len(queries) >= PHI_REQUESTS_MAX:
                 break
@@ -107,7 +107,7 @@ async def collect_phi_report(runner: ProtocolRunner, timeout_seconds: float) -> 
 
 async def _ask_live_peers(runner: ProtocolRunner, endpoint: str, timeout_seconds: float) -> dict[str, ViewReply | None]:
     """Send a ``ViewRequest`` for ``endpoint`` to every live peer except that one, and return the replies by peer."""
-    if not runner.running or runner.engine.stopped:
+    if not runner.is_gossiping:
         return {}  # Without gossip, this node does not know which peers are alive.
     peers = sorted({peer.endpoint for peer in runner.engine.state.peers.live} - {endpoint})
     replies = await _query(runner, [(peer, endpoint) for peer in peers], timeout_seconds)

@@ -42,8 +42,7 @@ class IsolatedCluster:
 
     def list_endpoints(self) -> tuple[str, ...]:
         """Return the endpoints of the members that are gossiping."""
-        engines = [runner.engine for runner in self.runners if runner.running]
-        return tuple(engine.config.endpoint for engine in engines if not engine.stopped)
+        return tuple(runner.engine.config.endpoint for runner in self.runners if runner.is_gossiping)
 
     def locate(self, path: Path) -> Path:
         """Return the temporary replacement of ``path``."""

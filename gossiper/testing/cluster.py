@@ -70,7 +70,7 @@ class ClusterBase(Generic[G]):
     def nodes(self) -> tuple[G, ...]:
         """The nodes that are still gossiping, in the order in which they were started."""
         runners = [(node, node._runner) for node in tuple(self._nodes.values())]  # noqa: SLF001 - info() is slow
-        return tuple(node for node, runner in runners if runner.running and not runner.engine.stopped)
+        return tuple(node for node, runner in runners if runner.is_gossiping)
 
     def node(self, endpoint: str) -> G:
         """Look up a running node by its endpoint.
