@@ -12,13 +12,10 @@ import functools
 import signal
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
-from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
 from gossiper import limits
 from gossiper.config import GossipConfig
-from gossiper.coordination.events import Event
-from gossiper.coordination.jobs.periods import DEFAULT_RETRIES
 from gossiper.core.dissemination.rumours import BATCH_SECONDS
 from gossiper.core.model.effects import Broadcast, LeaveRequested, ShutdownRequested
 from gossiper.core.model.messages import Liveness, UserEvent
@@ -36,7 +33,6 @@ from gossiper.member import arguments
 from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
 from gossiper.member.direct_calls import attaching_to
-from gossiper.member.jobs import build_callback, build_leader_job, build_schedule
 from gossiper.member.lazy_admin import add_admin_service
 from gossiper.member.protocol_loop import (
     check_not_forked,
@@ -47,7 +43,6 @@ from gossiper.member.protocol_loop import (
 )
 from gossiper.member.reports import LeaveReport
 from gossiper.member.runner import Clock, system_clock
-from gossiper.member.runs import Run, Tenure
 from gossiper.member.supervisor import Supervisor
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult
@@ -63,7 +58,7 @@ if TYPE_CHECKING:
 SETTLED_POLLS_MIN: Final = 3
 
 
-G = TypeVar("G", bound=GossiperBase)
+G = TypeVar("G", bound=GossiperBase[Any])
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -80,7 +75,7 @@ def _in_protocol_loop(
     return call
 
 
-class AsyncGossiper(GossiperBase):
+class AsyncGossiper(GossiperBase[Awaitable[object]]):
     """A cluster member for asyncio applications.
 
     Use it as an async context manager, or call :meth:`start` and :meth:`stop`. It can start again after a stop,
@@ -121,6 +116,8 @@ class AsyncGossiper(GossiperBase):
         >>> asyncio.run(main())
         True db
     """
+
+    _is_async = True
 
     def __init__(
         self,
@@ -310,83 +307,6 @@ class AsyncGossiper(GossiperBase):
         if incarnation.runner.failure is not None:  # An exit would now break off the cleanup of the attachments.
             await incarnation.attachments.stop()
         return incarnation.runner.failure
-
-    def run_periodically(
-        self,
-        role: str,
-        function: Callable[[Run], Awaitable[object]],
-        *,
-        interval_seconds: float | None = None,
-        cron: str | None = None,
-        timezone: str | tzinfo | None = None,
-        timeout_seconds: float | None = None,
-        retries: int = DEFAULT_RETRIES,
-    ) -> None:
-        """Run ``function(run)`` once per period, on the one member that leads ``role``.
-
-        This makes the member a candidate for the role, and may be called before the start. The job runs in
-        a task on the event loop on which the gossiper was started.
-
-        Each attempt is recorded on disk and on the peers before it starts. A new job first runs in its next period,
-        unless the current one began at most a minute ago. Missed periods are logged, and are not made up for.
-        ``docs/leadership.md`` lists what can repeat or skip a run.
-
-        Args:
-            role: The name of the job, at most 64 bytes. It must be the same on all members.
-            function: A coroutine function that receives the :class:`Run`. It is cancelled when the tenure ends.
-            interval_seconds: The length of a period, from one gossip interval to 366 days. Periods are aligned to the
-                Unix epoch.
-            cron: A cron expression with five fields, instead of an interval.
-            timezone: The time zone of ``cron``, such as "Europe/Paris". Default: UTC. If daylight saving time skips the
-                time of a daily job, it runs right after the change. If that time comes twice, it runs once.
-            timeout_seconds: The time after which an attempt is cancelled and has failed. Default: none.
-            retries: How often a failed run is retried within its period. The delays grow from 10 seconds to an hour,
-                so the default covers almost five hours. An orderly stop uses up no retry. The third crash of a period
-                ends its retries.
-
-        Raises:
-            TypeError: An argument has the wrong type, ``function`` does not accept one argument, or not exactly one of
-                ``interval_seconds`` and ``cron`` is given.
-            ValueError: An argument is invalid.
-            LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
-        """
-        schedule = build_schedule(interval_seconds, cron, timezone, retries, self.config.interval_seconds)
-        self._supervisor.add_job(build_leader_job(role, function, schedule, timeout_seconds, is_async=True))
-
-    def run_while_leader(self, role: str, function: Callable[[Tenure], Awaitable[object]]) -> None:
-        """Run ``function(tenure)`` whenever this member becomes the leader of ``role``.
-
-        This makes the member a candidate for the role, and may be called before the start. The function runs in a task
-        on the event loop on which the gossiper was started. If it raises an exception, that is logged and it is called
-        again after 1 to 8 seconds, on another member after two failures. If it returns, it is not called again until
-        the next tenure.
-
-        Args:
-            role: The name of the role, at most 64 bytes.
-            function: A coroutine function that receives the :class:`Tenure`. It is cancelled when that ends.
-
-        Raises:
-            TypeError: An argument has the wrong type, or ``function`` does not accept one argument.
-            ValueError: ``role`` is invalid.
-            LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
-        """
-        self._supervisor.add_job(build_leader_job(role, function, is_async=True))
-
-    def on_event(self, callback: Callable[[Event], object]) -> None:
-        """Call ``callback(event)`` for everything that :meth:`events` would yield, in order.
-
-        This may be called before the start. The callback runs in a task on the event loop on which the gossiper was
-        started, so it cannot delay gossip. An exception is logged.
-
-        A callback that is added while the member runs lasts until the stop. Any other lasts for all later starts.
-
-        Args:
-            callback: A function or coroutine function that receives the event.
-
-        Raises:
-            TypeError: ``callback`` cannot be called with one argument.
-        """
-        self._supervisor.add_job(build_callback(callback, is_async=True))
 
     async def call(self, endpoint: str, name: str, *values: Any, timeout_seconds: float = 5.0) -> Any:
         """Call a :meth:`handler` of one member, which may be this one. The call is never repeated.
@@ -684,7 +604,7 @@ def _make_blocking(
     return call
 
 
-class Gossiper(GossiperBase):
+class Gossiper(GossiperBase[object]):
     """A cluster member for synchronous applications and scripts.
 
     It provides blocking versions of the coroutine methods of :class:`AsyncGossiper`. All methods are thread-safe. Use
@@ -711,6 +631,8 @@ class Gossiper(GossiperBase):
         ...         print(change.endpoint == seed.endpoint, change.value)
         True db
     """
+
+    _is_async = False
 
     def __init__(
         self,
@@ -821,83 +743,6 @@ class Gossiper(GossiperBase):
         check_not_in_async_handler()
         self._supervisor.stop_count += 1
         self._supervisor.current.stop_blocking()
-
-    def run_periodically(
-        self,
-        role: str,
-        function: Callable[[Run], object],
-        *,
-        interval_seconds: float | None = None,
-        cron: str | None = None,
-        timezone: str | tzinfo | None = None,
-        timeout_seconds: float | None = None,
-        retries: int = DEFAULT_RETRIES,
-    ) -> None:
-        """Run ``function(run)`` once per period, on the one member that leads ``role``.
-
-        This makes the member a candidate for the role, and may be called before the start. The job runs in
-        a thread of its own, which cannot be interrupted. A long job should return once ``run.is_active`` is False.
-
-        Each attempt is recorded on disk and on the peers before it starts. A new job first runs in its next period,
-        unless the current one began at most a minute ago. Missed periods are logged, and are not made up for.
-        ``docs/leadership.md`` lists what can repeat or skip a run.
-
-        Args:
-            role: The name of the job, at most 64 bytes. It must be the same on all members.
-            function: A function that receives the :class:`Run`.
-            interval_seconds: The length of a period, from one gossip interval to 366 days. Periods are aligned to the
-                Unix epoch.
-            cron: A cron expression with five fields, instead of an interval.
-            timezone: The time zone of ``cron``, such as "Europe/Paris". Default: UTC. If daylight saving time skips the
-                time of a daily job, it runs right after the change. If that time comes twice, it runs once.
-            timeout_seconds: The time after which an attempt has failed. This member then does not lead the role until
-                the function has returned. Default: none.
-            retries: How often a failed run is retried within its period. The delays grow from 10 seconds to an hour,
-                so the default covers almost five hours. An orderly stop uses up no retry. The third crash of a period
-                ends its retries.
-
-        Raises:
-            TypeError: An argument has the wrong type, ``function`` does not accept one argument, or not exactly one of
-                ``interval_seconds`` and ``cron`` is given.
-            ValueError: An argument is invalid.
-            LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
-        """
-        schedule = build_schedule(interval_seconds, cron, timezone, retries, self.config.interval_seconds)
-        self._supervisor.add_job(build_leader_job(role, function, schedule, timeout_seconds, is_async=False))
-
-    def run_while_leader(self, role: str, function: Callable[[Tenure], object]) -> None:
-        """Run ``function(tenure)`` whenever this member becomes the leader of ``role``.
-
-        This makes the member a candidate for the role, and may be called before the start. The function runs in a
-        thread of its own. If it raises an exception, that is logged and it is called again after 1 to 8 seconds, on
-        another member after two failures. If it returns, it is not called again until the next tenure.
-
-        Args:
-            role: The name of the role, at most 64 bytes.
-            function: A function that receives the :class:`Tenure`. It must return once ``tenure.is_active`` is False.
-
-        Raises:
-            TypeError: An argument has the wrong type, or ``function`` does not accept one argument.
-            ValueError: ``role`` is invalid.
-            LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
-        """
-        self._supervisor.add_job(build_leader_job(role, function, is_async=False))
-
-    def on_event(self, callback: Callable[[Event], object]) -> None:
-        """Call ``callback(event)`` for everything that :meth:`events` would yield, in order.
-
-        This may be called before the start. The callback runs in a thread of its own, so it cannot delay gossip. An
-        exception is logged.
-
-        A callback that is added while the member runs lasts until the stop. Any other lasts for all later starts.
-
-        Args:
-            callback: A function that receives the event.
-
-        Raises:
-            TypeError: ``callback`` cannot be called with one argument.
-        """
-        self._supervisor.add_job(build_callback(callback, is_async=False))
 
     def attach(self, factory: Callable[[AsyncGossiper], AbstractAsyncContextManager[object]]) -> None:
         """Let this member start and stop a resource, as :meth:`AsyncGossiper.attach` does.

@@ -38,8 +38,8 @@ _POLLS_PER_INTERVAL: Final = 5
 #: The maximum number of differences listed in an error message, to keep it readable.
 _LISTED_DIFFERENCES_MAX: Final = 20
 
-G = TypeVar("G", bound=GossiperBase)
-Side = GossiperBase | str | Iterable[GossiperBase | str]
+G = TypeVar("G", bound=GossiperBase[Any])
+Side = GossiperBase[Any] | str | Iterable[GossiperBase[Any] | str]
 """One side of a partition: a node, an endpoint, or several of them."""
 
 
@@ -171,7 +171,7 @@ class ClusterBase(Generic[G]):
             return (first,)
         return tuple(dict.fromkeys((first, running[0] if running else endpoint)))
 
-    def _configure_restart(self, gossiper: GossiperBase, config_changes: dict[str, Any]) -> tuple[GossipConfig, str]:
+    def _configure_restart(self, gossiper: GossiperBase[Any], config_changes: dict[str, Any]) -> tuple[GossipConfig, str]:
         self._check_open()
         _check_node("gossiper", gossiper)
         config = replace(gossiper.config, **{"random_seed": None, **config_changes})
