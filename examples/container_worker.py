@@ -2,8 +2,7 @@
 
 from antientropy import SharedMap
 from gossiper import Gossiper, Run
-from gossiper.web import WebPage
-from peerkit.http import WebListener
+from gossiper.web import WebListener, WebPage
 
 g = Gossiper("shop")
 flags = SharedMap(g, "flags")

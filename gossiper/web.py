@@ -1,6 +1,6 @@
 """A WSGI application that serves a member's status page, metrics and health checks.
 
-Mount it in your web framework, or serve it with ``peerkit.http.WebListener``::
+Mount it in your web framework, or serve it with :class:`WebListener`::
 
     page = WebPage(g)
     listener = WebListener(page, "127.0.0.1:7300")
@@ -41,10 +41,12 @@ from gossiper.member.gossiper import AsyncGossiper, Gossiper
 from gossiper.member.history import EventHistory
 from gossiper.member.peer_views import collect_views
 from gossiper.member.reports import job_to_dict
-from peerkit.http import SECURITY_HEADERS, RequestGuard, respond, serve_metrics
+from peerkit.http import SECURITY_HEADERS, RequestGuard, WebListener, respond, serve_metrics
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
+
+__all__ = ["WebListener", "WebPage"]
 
 #: How long to wait for further events after a change, because events tend to arrive in bursts.
 _BATCH_DELAY_SECONDS: Final = 0.2

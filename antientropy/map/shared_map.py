@@ -24,7 +24,7 @@ from antientropy.repair.metrics import MAP_TEXTS
 from gossiper import AsyncGossiper, Gossiper, NotRunningError
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
-from peerkit.rpc.admission import MAP_ADMIN
+from peerkit.rpc.admission import require_ready
 from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, run_to_completion
 
 if TYPE_CHECKING:
@@ -172,16 +172,11 @@ class _MapBase(Mapping[str, Any]):
 
     def _add_admin_service(self, server: grpc.aio.Server) -> None:
         """Add the service for all maps of this member. The server uses that of the first map."""
-        from peerkit.rpc.lazy import add_lazy_service  # noqa: PLC0415 - in-memory users need no gRPC
+        from antientropy.map.admin import MapAdmin  # noqa: PLC0415 - in-memory users need no gRPC
+        from antientropy.v1.admin_pb2_grpc import add_MapAdminServiceServicer_to_server  # noqa: PLC0415
 
-        def register(server: grpc.aio.Server) -> None:
-            from antientropy.map.admin import MapAdmin  # noqa: PLC0415 - loaded on first use
-            from antientropy.v1.admin_pb2_grpc import add_MapAdminServiceServicer_to_server  # noqa: PLC0415
-
-            admin = MapAdmin(lambda name: _replicators.get((self._gossiper_id, name)))
-            add_MapAdminServiceServicer_to_server(admin, server)
-
-        add_lazy_service(server, MAP_ADMIN, register)
+        admin = MapAdmin(lambda name: _replicators.get((self._gossiper_id, name)))
+        add_MapAdminServiceServicer_to_server(admin, require_ready(server))
 
     def _collect_samples(self) -> Iterator[Sample]:
         if self._replicator is not None:

@@ -21,6 +21,7 @@ from antientropy.core.modes import RepairMode
 from antientropy.core.repair_status import RepairStatus
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import RepairRequestError
+from antientropy.repair.admin import RepairAdmin
 from antientropy.repair.membership import get_aliases, select_ranges
 from antientropy.repair.models import RangeSummary, RepairOptions, RepairState, RepairUpdate, ReplicaDescription
 from antientropy.repair.rpc.transport import PeerTransport
@@ -31,8 +32,7 @@ from antientropy.replicator.replicas import GossipMembership, Stores, get_identi
 from antientropy.replicator.status import SharedStatus
 from antientropy.stores.application import ApplicationStore
 from gossiper import AsyncGossiper, EndpointView, Gossiper
-from peerkit.rpc.admission import REPAIR_ADMIN
-from peerkit.rpc.lazy import add_lazy_service
+from peerkit.rpc.admission import require_ready
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -73,12 +73,7 @@ class ReplicatorService(RepairService):
     def register(self, server: grpc.aio.Server) -> None:
         """Register the RPCs for peers and for ``nodetool``."""
         super().register(server)
-        add_lazy_service(server, REPAIR_ADMIN, self._register_admin, lambda: self._is_started)
-
-    def _register_admin(self, server: grpc.aio.Server) -> None:
-        from antientropy.repair.admin import RepairAdmin  # noqa: PLC0415 - loaded on first use
-
-        RepairAdmin(self).register(server)
+        RepairAdmin(self).register(require_ready(server, lambda: self._is_started))
 
     async def describe(self, keyspace: str) -> ReplicaDescription:
         """Describe the keyspace. Every member of a store holds all rows, and not only the one that a repair uses."""

@@ -33,7 +33,6 @@ from gossiper.member import arguments
 from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
 from gossiper.member.direct_calls import attaching_to
-from gossiper.member.lazy_admin import add_admin_service
 from gossiper.member.protocol_loop import (
     check_not_forked,
     check_not_in_async_handler,
@@ -146,9 +145,14 @@ class AsyncGossiper(GossiperBase[Awaitable[object]]):
             clock=clock,
             metrics=metrics,
             subscribe=self.events,
-            add_admin_service=functools.partial(add_admin_service, self),
+            add_admin_service=self._add_admin_service,
         )
         super().__init__(supervisor)
+
+    def _add_admin_service(self, server: grpc.aio.Server) -> None:
+        from gossiper.member.admin import add_default_service  # noqa: PLC0415 - in-memory users need no gRPC
+
+        add_default_service(self, server)
 
     async def __aenter__(self) -> Self:
         """Start the gossiper and return it."""
@@ -229,14 +233,15 @@ class AsyncGossiper(GossiperBase[Awaitable[object]]):
             JoinError: All seeds reject this member, for example because of another secret, or there was no progress
                 for ``join_timeout_seconds``. The member keeps trying, so this method can be called again.
             LocalStateError: The data directory cannot be used. The gossiper has stopped.
-            NotRunningError: The gossiper has not been started, or has stopped.
+            NotRunningError: The gossiper has not been started, has stopped, has left the cluster or was drained. To
+                rejoin, call :meth:`stop` and then :meth:`start`, which alone does nothing while the member runs.
         """
         await self._loop.run(self._runner.wait_joined)
         if attaching_to.get() is self._calls:
             return
         if remaining := await self._loop.run(self._runner.wait_prepared, self.config.search_timeout_seconds):
             raise JoinError(f"this member has joined, but makes no progress in {remaining}")
-        self._runner.check_running()
+        self._runner.check_gossiping()
 
     def attach(self, factory: Callable[[AsyncGossiper], AbstractAsyncContextManager[object]]) -> None:
         """Let this member start and stop a resource, on the event loop on which the gossiper is started.
@@ -302,11 +307,11 @@ class AsyncGossiper(GossiperBase[Awaitable[object]]):
         Returns:
             The value of ``failure``, which is None after a normal stop.
         """
-        incarnation = self._supervisor.current
-        await self._loop.run(incarnation.runner.wait_stopped)
-        if incarnation.runner.failure is not None:  # An exit would now break off the cleanup of the attachments.
-            await incarnation.attachments.stop()
-        return incarnation.runner.failure
+        instance = self._supervisor.current
+        await self._loop.run(instance.runner.wait_stopped)
+        if instance.runner.failure is not None:  # An exit would now break off the cleanup of the attachments.
+            await instance.attachments.stop()
+        return instance.runner.failure
 
     async def call(self, endpoint: str, name: str, *values: Any, timeout_seconds: float = 5.0) -> Any:
         """Call a :meth:`handler` of one member, which may be this one. The call is never repeated.

@@ -2,10 +2,11 @@
 
 The first of these reasons applies, and each is cleared only by its own source:
 
-1. The member is on standby.
-2. It has joined, and an attachment is still catching up. Before the join, no other member could serve in its place.
-3. The watchdog has found a stall.
-4. The application has reported that it cannot serve.
+1. An operator is draining the member, or making it leave. This is never cleared.
+2. The member is on standby.
+3. It has joined, and an attachment is still catching up. Before the join, no other member could serve in its place.
+4. The watchdog has found a stall. A thread that still calls ``set_health`` must not hide that.
+5. The application has reported that it cannot serve.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from gossiper.errors import GossipError
 
 
 class Health:
-    """The reasons why a member is not serving.
+    """The reasons why a member is not serving. Only its own methods change them.
 
     Attributes:
         is_on_standby: True while the member has attachments that are not all running, or if it was started on standby.
@@ -30,18 +31,38 @@ class Health:
         self._execute, self._has_joined = execute, has_joined
         self.is_on_standby = False
         self.preparations: list[str] = []
-        self._stall_reason = ""
+        self._departure_reason = self._stall_reason = ""
         self._reported = HealthChangeRequested(serving=True, reason="")
 
     def report(self, reported: HealthChangeRequested) -> None:
         """Publish the application's own health, unless an earlier reason applies."""
-        reason = self._stall_reason
-        if self.is_on_standby:
-            reason = STANDBY_REASON
-        elif self.preparations and self._has_joined():
-            reason = self.preparations[0]
+        reason = self._find_overriding_reason()
         self._execute(HealthChangeRequested(serving=False, reason=reason) if reason else reported)
         self._reported = reported
+
+    def _find_overriding_reason(self) -> str:
+        if self._departure_reason:
+            return self._departure_reason
+        if self.is_on_standby:
+            return STANDBY_REASON
+        if self.preparations and self._has_joined():
+            return self.preparations[0]
+        return self._stall_reason
+
+    def set_departure(self, reason: str) -> None:
+        """Stop serving for good."""
+        self._departure_reason = reason
+        self.publish()
+
+    def add_preparation(self, reason: str) -> None:
+        """Stop serving until ``reason`` is removed."""
+        self.preparations.append(reason)
+        self.publish()
+
+    def remove_preparation(self, reason: str) -> None:
+        """Undo one call of :meth:`add_preparation`."""
+        self.preparations.remove(reason)
+        self.publish()
 
     def set_standby(self, *, is_on_standby: bool) -> None:
         """Enter or leave standby."""
@@ -55,6 +76,6 @@ class Health:
             self.publish()
 
     def publish(self) -> None:
-        """Publish the current health, unless gossip has ended or the node is leaving."""
+        """Publish the current health, unless the member is not gossiping or is leaving."""
         with suppress(GossipError):
             self.report(self._reported)

@@ -1,10 +1,10 @@
-"""Gives a member a new incarnation at each start. Its settings, credentials, metrics and registrations stay.
+"""Gives a member a new instance at each start. Its settings, credentials, metrics and registrations stay.
 
 These rules hold:
 
 1. Only one start is in progress at a time, and it does nothing if the member is running. Every request of a web server
    can therefore call it.
-2. An incarnation is replaced only after it has released its port and its files. Until then, it answers queries.
+2. An instance is replaced only after it has released its port and its files. Until then, it answers queries.
 3. A start fails if a stop or the exit overlaps it. Otherwise a late request would undo the shutdown.
 """
 
@@ -21,7 +21,7 @@ from gossiper.config import GossipConfig
 from gossiper.errors import LifecycleError, NotRunningError
 from gossiper.member.direct_calls import attaching_to
 from gossiper.member.environment import Environment
-from gossiper.member.incarnation import Incarnation, Stage
+from gossiper.member.instance import Instance, Stage
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
 from gossiper.member.registrations import Job, Registrations
 from gossiper.member.runner import Clock, ProtocolRunner
@@ -48,7 +48,7 @@ class Supervisor:
 
     Attributes:
         config: The settings that the application has chosen.
-        current: The incarnation of the last start. Before the first, it is one that never runs.
+        current: The instance of the last start. Before the first, it is one that never runs.
         quiet_keys: The keys whose changes are never pushed, at the request of attachments.
         stop_count: How often the application has called ``stop``.
     """
@@ -73,7 +73,7 @@ class Supervisor:
         self.quiet_keys: tuple[str, ...] = ()
         self.stop_count = 0
         self._start_lock = threading.Lock()
-        self.current = self._build_incarnation(config)
+        self.current = self._build_instance(config)
         metrics.add_source(lambda: self.current.runner.collect_gauges())  # noqa: PLW0108 - the runner changes
 
     @cached_property
@@ -91,7 +91,7 @@ class Supervisor:
                 network = self._transport.network
         return Environment(network, lambda: self._clock().wall, self._locate)
 
-    def _build_incarnation(self, config: GossipConfig) -> Incarnation:
+    def _build_instance(self, config: GossipConfig) -> Instance:
         tls = None
         if self._transport is None:
             tls = self.credentials if config.tls == self.config.tls else config.credentials()
@@ -104,7 +104,7 @@ class Supervisor:
             runner.watchdog = ApplicationWatchdog(min(1.0, max(0.1, config.acceptable_pause_seconds / 3)))
         for observer in self.registrations.observers:
             runner.subscribe(observer)
-        return Incarnation(runner, self.loop, self.registrations, self._subscribe)
+        return Instance(runner, self.loop, self.registrations, self._subscribe)
 
     def _register_services(self, server: grpc.aio.Server) -> None:
         if self.loop.own_thread and self.registrations.services:  # Otherwise a Gossiper needs no thread for them.
@@ -123,18 +123,18 @@ class Supervisor:
 
     def add_job(self, job: Job) -> None:
         """Register a job or a callback, and start it if the member is running."""
-        incarnation, callbacks = self.current, self.registrations.callbacks
-        jobs = incarnation.task_jobs if job.is_async else incarnation.thread_jobs
-        if incarnation.is_in_use:
+        instance, callbacks = self.current, self.registrations.callbacks
+        jobs = instance.task_jobs if job.is_async else instance.thread_jobs
+        if instance.is_in_use:
             check_not_forked()
         if job.role is not None:
             self.registrations.add_leader_job(job.role, job)
-        elif incarnation.is_in_use:
+        elif instance.is_in_use:
             # A callback has no name by which it could be replaced, so each restart would add another copy.
             jobs.own_callbacks.append(job)
         elif all(known.function != job.function for known in callbacks):
             callbacks.append(job)
-        if incarnation.is_running:
+        if instance.is_running:
             jobs.start_pending()
 
     def add_observer(self, observer: Subscriber) -> None:
@@ -148,10 +148,10 @@ class Supervisor:
     def is_started(self, *, standby: bool) -> bool:
         """Return True if a start has nothing to do."""
         check_not_forked()
-        incarnation = self.current
-        if attaching_to.get() is incarnation.calls:
+        instance = self.current
+        if attaching_to.get() is instance.calls:
             return True  # An attachment would wait for itself.
-        return incarnation.is_running and (standby or incarnation.stage is Stage.ACTIVE)
+        return instance.is_running and (standby or instance.stage is Stage.ACTIVE)
 
     async def start(self, *, standby: bool) -> None:
         """Start the member, except for the threads of its jobs."""
@@ -176,27 +176,27 @@ class Supervisor:
             lock.release()
 
     async def _finish_current(self) -> None:
-        """Release the resources of an incarnation that has failed, was aborted or has lost its event loop."""
+        """Release the resources of an instance that has failed, was aborted or has lost its event loop."""
         if self.current.is_in_use or self.current.runner.holds_resources:
             try:
                 await self.current.stop()
             except Exception:
                 logger.exception("starting again after a failure")
 
-    def _replace_current(self, sandbox: Sandbox | None) -> Incarnation:
+    def _replace_current(self, sandbox: Sandbox | None) -> Instance:
         if sandbox is None:
             if self._locate is not Path:  # A thread that outlives the tests would write to the real maps.
                 raise LifecycleError("this gossiper has run in an isolated test, so it cannot join its real cluster")
-            self.current = self._build_incarnation(self.config)
+            self.current = self._build_instance(self.config)
             if self._transport is None:
                 Sandbox.outsiders.add(self.current.runner)
             return self.current
         cluster = sandbox.find_cluster(self.config.cluster_name)
         self._locate = cluster.locate
         if self._transport is not None:  # A test cluster isolates and stops its own members.
-            self.current = self._build_incarnation(self.config)
+            self.current = self._build_instance(self.config)
             return self.current
-        self.current = self._build_incarnation(cluster.configure(self.config))
+        self.current = self._build_instance(cluster.configure(self.config))
         cluster.runners.append(self.current.runner)
         if self.loop.own_thread:
             sandbox.call_at_close(self.current.stop_blocking)

@@ -171,7 +171,9 @@ class ClusterBase(Generic[G]):
             return (first,)
         return tuple(dict.fromkeys((first, running[0] if running else endpoint)))
 
-    def _configure_restart(self, gossiper: GossiperBase[Any], config_changes: dict[str, Any]) -> tuple[GossipConfig, str]:
+    def _configure_restart(
+        self, gossiper: GossiperBase[Any], config_changes: dict[str, Any]
+    ) -> tuple[GossipConfig, str]:
         self._check_open()
         _check_node("gossiper", gossiper)
         config = replace(gossiper.config, **{"random_seed": None, **config_changes})

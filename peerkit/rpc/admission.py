@@ -156,7 +156,7 @@ def require_tls(server: grpc.aio.Server, tls: Tls | None, roles: Sequence[str]) 
     """
     if tls is None:
         return server
-    return cast("grpc.aio.Server", _AuthorizingServer(server, Authorizer(tls, roles, checks_issuer=True)))
+    return cast("grpc.aio.Server", _GuardedServer(server, Authorizer(tls, roles, checks_issuer=True).wrap))
 
 
 def require_admin(server: grpc.aio.Server, tls: Tls | None) -> grpc.aio.Server:
@@ -167,18 +167,33 @@ def require_admin(server: grpc.aio.Server, tls: Tls | None) -> grpc.aio.Server:
     return require_tls(server, tls, _ADMIN_ROLES)
 
 
-class _AuthorizingServer:
-    def __init__(self, server: grpc.aio.Server, authorizer: Authorizer) -> None:
+def require_ready(server: grpc.aio.Server, is_ready: Callable[[], bool] = lambda: True) -> grpc.aio.Server:
+    """Return a proxy for ``server`` whose services fail with UNAVAILABLE while ``is_ready`` returns False.
+
+    A service that is added through any proxy of this module does not replace an earlier one of the same name.
+    """
+
+    def wrap(handler: _Behavior) -> _Behavior:
+        async def call(request: Any, context: Any) -> Any:
+            if not is_ready():
+                await context.abort(grpc.StatusCode.UNAVAILABLE, "it is starting or stopping")
+            return await handler(request, context)
+
+        return call
+
+    return cast("grpc.aio.Server", _GuardedServer(server, wrap))
+
+
+class _GuardedServer:
+    def __init__(self, server: grpc.aio.Server, wrap: Callable[[_Behavior], _Behavior]) -> None:
         self._server = server
-        self._authorizer = authorizer
+        self._wrap = wrap
 
     def add_registered_method_handlers(self, *_: object) -> None:
         """Do nothing, because generated code also registers the same methods as generic handlers."""
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
-        self._server.add_generic_rpc_handlers(
-            tuple(_AuthorizingService(handler, self._authorizer) for handler in handlers)
-        )
+        self._server.add_generic_rpc_handlers(tuple(_GuardedService(handler, self._wrap) for handler in handlers))
 
 
 @lru_cache(maxsize=_CERTIFICATE_CACHE_SIZE)
@@ -193,10 +208,10 @@ def _verify_chain(chain: tuple[bytes, ...], ca_bundle: bytes) -> tuple[str, floa
     return "", min(certificate.not_valid_after_utc.timestamp() for certificate in path)
 
 
-class _AuthorizingService(grpc.GenericRpcHandler):
-    def __init__(self, service: Any, authorizer: Authorizer) -> None:
+class _GuardedService(grpc.GenericRpcHandler):
+    def __init__(self, service: Any, wrap: Callable[[_Behavior], _Behavior]) -> None:
         self._service = service
-        self._authorizer = authorizer
+        self._wrap = wrap
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         method = self._service.service(handler_call_details)
@@ -210,7 +225,7 @@ class _AuthorizingService(grpc.GenericRpcHandler):
                 async for response in responses:
                     await context.write(response)
 
-        behavior = self._authorizer.wrap(write_responses if inspect.isasyncgenfunction(handler) else handler)
+        behavior = self._wrap(write_responses if inspect.isasyncgenfunction(handler) else handler)
         make_handler = getattr(grpc, f"{kind}_rpc_method_handler")
         return make_handler(behavior, method.request_deserializer, method.response_serializer)
 

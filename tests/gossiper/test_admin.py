@@ -192,7 +192,7 @@ def test_dataclass_fields_match_the_protobuf_fields(dataclass_type: Any, message
 def test_resident_memory_with_and_without_proc(monkeypatch: pytest.MonkeyPatch) -> None:
     resident_bytes = get_resident_memory_bytes()
     assert resident_bytes % os.sysconf("SC_PAGE_SIZE") == 0
-    monkeypatch.setattr("gossiper.admin._STATM", Path("/no/such/file"))
+    monkeypatch.setattr("gossiper.member.admin._STATM", Path("/no/such/file"))
     assert get_resident_memory_bytes() >= resident_bytes // 2
 
 

@@ -47,6 +47,13 @@ from antientropy.repair.service import RepairService
 from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport, LifecycleError
 from gossiper_tools.kvstore import metrics
+from gossiper_tools.kvstore.cluster.admin import (
+    RingAdmin,
+    ShardedGossipAdmin,
+    ShardedRepairAdmin,
+    build_repair_overview,
+    build_ring_overview,
+)
 from gossiper_tools.kvstore.cluster.commands import Commands
 from gossiper_tools.kvstore.cluster.coordinator import Coordinator
 from gossiper_tools.kvstore.cluster.core.placement import partition_of
@@ -63,14 +70,12 @@ from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE, ClusterHandl
 from gossiper_tools.kvstore.errors import ClusterError, KvStoreError, Reason, RequestError
 from gossiper_tools.kvstore.limits import KEYS_PER_REQUEST_MAX, REPLICATION_FACTOR_MAX, REQUEST_BYTES_MAX
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.rpc.admission import GOSSIP_ADMIN, REPAIR_ADMIN, RING_ADMIN, require_tls
+from peerkit.rpc.admission import require_ready, require_tls
 from peerkit.rpc.channels import ListenError
-from peerkit.rpc.lazy import add_lazy_service
 from peerkit.tls.identity import NODE
 
 if TYPE_CHECKING:
     from gossiper.admin import Application
-    from gossiper_tools.kvstore.cluster.admin import ShardedRepairAdmin
 
 logger = get_logger(__name__)
 
@@ -625,22 +630,15 @@ class ShardedNode:
         register(require_tls(server, self.gossiper.credentials, (NODE,)), self.cluster_handler, CLUSTER_SERVICE)
 
     def _add_admin_services(self, server: grpc.aio.Server) -> None:
-        for name in (GOSSIP_ADMIN, REPAIR_ADMIN, RING_ADMIN):
-            # The port opens before the roster is loaded, and until then a removal would bypass the roster's checks.
-            add_lazy_service(server, name, self._register_admin, lambda: self._commands.is_started)
-
-    @cached_property
-    def _repair_admin(self) -> ShardedRepairAdmin:
-        from gossiper_tools.kvstore.cluster.admin import ShardedRepairAdmin  # noqa: PLC0415 - lazy
-
-        return ShardedRepairAdmin(self, self.repair_service, self.scheduler)
-
-    def _register_admin(self, server: grpc.aio.Server) -> None:
-        from gossiper_tools.kvstore.cluster.admin import RingAdmin, ShardedGossipAdmin  # noqa: PLC0415 - lazy
-
+        # The port opens before the roster is loaded, and until then a removal would bypass the roster's checks.
+        server = require_ready(server, lambda: self._commands.is_started)
         ShardedGossipAdmin(self, self._application).register(server)
         self._repair_admin.register(server)
         RingAdmin(self).register(server)
+
+    @cached_property
+    def _repair_admin(self) -> ShardedRepairAdmin:
+        return ShardedRepairAdmin(self, self.repair_service, self.scheduler)
 
     def _start_page(self) -> None:
         try:
@@ -651,7 +649,6 @@ class ShardedNode:
 
     def _serve_page(self, address: str) -> str:
         from gossiper.web import WebPage  # noqa: PLC0415 - saves memory when the page is disabled
-        from gossiper_tools.kvstore.cluster.admin import build_repair_overview, build_ring_overview  # noqa: PLC0415
         from peerkit.http import WebListener  # noqa: PLC0415 - saves memory when the page is disabled
 
         loop = asyncio.get_running_loop()

@@ -9,6 +9,7 @@ million messages.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 from collections import Counter
 from collections.abc import Iterable
@@ -181,7 +182,7 @@ class DirectCaller:
         try:
             async with asyncio.timeout(2):
                 request = (method_handler.request_deserializer or bytes)(data)
-                if method_handler.response_serializer is None:  # A lazy service writes its responses itself.
+                if inspect.iscoroutinefunction(method_handler.unary_stream):  # It writes its responses itself.
                     await method_handler.unary_stream(request, context)
                 elif method.server_streaming:
                     async with aclosing(method_handler.unary_stream(request, context)) as responses:

@@ -24,7 +24,7 @@ from peerkit.log_queue import flush_logs
 
 
 class Stage(Enum):
-    """The last step that the application has requested. An incarnation never returns to an earlier stage."""
+    """The last step that the application has requested. An instance never returns to an earlier stage."""
 
     NEW = auto()
     STARTING = auto()
@@ -34,7 +34,7 @@ class Stage(Enum):
     STOPPED = auto()
 
 
-class Incarnation:
+class Instance:
     """Starts and stops the parts of a member once."""
 
     def __init__(
@@ -46,7 +46,7 @@ class Incarnation:
     ) -> None:
         self.stage = Stage.NEW
         self.is_exiting = False
-        """Whether the exit of the interpreter has stopped this incarnation."""
+        """Whether the exit of the interpreter has stopped this instance."""
         self.runner = runner
         self.calls = DirectCalls(runner, registrations, lambda: self._application_loop or get_handler_loop())
         self.attachments = Attachments(runner, loop, self.calls, registrations.attachments)
@@ -59,7 +59,7 @@ class Incarnation:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether this incarnation has been started, and has not been stopped."""
+        """Whether this instance has been started, and has not been stopped."""
         return self.stage not in (Stage.NEW, Stage.STOPPED)
 
     @property
@@ -73,7 +73,7 @@ class Incarnation:
         """Start the protocol and the attachments. A failure releases all resources."""
         runner = self.runner
         self.stage = Stage.STARTING
-        runner.health.is_on_standby = standby or bool(self._registrations.attachments)
+        runner.health.set_standby(is_on_standby=standby or bool(self._registrations.attachments))
         runner.announced_handlers = self.calls.build_announcement()
         if not self._loop.own_thread or not self._loop.is_protocol_thread():
             self._application_loop = asyncio.get_running_loop()
