@@ -22,7 +22,7 @@ from matplotlib.figure import Figure
 
 from gossiper import GossipConfig, Gossiper
 from gossiper.core.model.messages import Liveness
-from gossiper.member.reports import PhiReport
+from gossiper.member.protocol.reports import PhiReport
 
 PICTURE: Final = Path(__file__).resolve().parent.parent / "docs" / "phi.svg"
 CHILD_COUNT: Final = 4

@@ -13,7 +13,7 @@ from gossiper.cli.tls import tls
 from gossiper.config import GossipConfig
 from gossiper.core.model.endpoints import canonical_endpoint, is_port
 from gossiper.errors import GossipError, LocalStateError
-from gossiper.member.persistence import MemberFiles, reset_identity
+from gossiper.member.protocol.persistence import MemberFiles, reset_identity
 from peerkit.cli import (
     CommandGroup,
     configure_logging,

@@ -14,7 +14,7 @@ from typing import Any, Final
 from gossiper.config import GossipConfig
 from gossiper.errors import JoinError, LifecycleError, LocalStateError, NotRunningError
 from gossiper.member.gossiper import AsyncGossiper
-from gossiper.member.reports import event_to_dict
+from gossiper.member.protocol.reports import event_to_dict
 from peerkit.cli import format_json_line
 from peerkit.logs import escape_unprintable, format_rfc3339, get_logger
 from peerkit.rpc.channels import ListenError

@@ -27,8 +27,8 @@ from gossiper.errors import GossipError, LifecycleError, NotRunningError, Publis
 from gossiper.explain.explanation import Explanation
 from gossiper.explain.text import WIDTH_MAX, format_explanation
 from gossiper.member.base import GossiperBase
-from gossiper.member.peer_views import collect_phi_report
-from gossiper.member.reports import LeaveReport, compute_evidence_ages, job_to_dict
+from gossiper.member.protocol.peer_views import collect_phi_report
+from gossiper.member.protocol.reports import LeaveReport, compute_evidence_ages, job_to_dict
 from gossiper.seeds import ReloadResult
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from peerkit.logs import get_logger

@@ -32,17 +32,17 @@ from gossiper.errors import (
 from gossiper.member import arguments
 from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
-from gossiper.member.direct_calls import attaching_to
-from gossiper.member.protocol_loop import (
+from gossiper.member.hosting.direct_calls import attaching_to
+from gossiper.member.protocol.reports import LeaveReport
+from gossiper.member.protocol.runner import Clock, system_clock
+from gossiper.member.supervisor import Supervisor
+from gossiper.member.threads.protocol_loop import (
     check_not_forked,
     check_not_in_async_handler,
     get_handler_loop,
     is_forked,
     wait_on_loop,
 )
-from gossiper.member.reports import LeaveReport
-from gossiper.member.runner import Clock, system_clock
-from gossiper.member.supervisor import Supervisor
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult
 from gossiper.transport.base import Transport
@@ -574,7 +574,7 @@ class AsyncGossiper(GossiperBase[Awaitable[object]]):
             NotRunningError: The gossiper has not been started.
         """
         # Most members never explain anything, so they should not pay for this import.
-        from gossiper.member.peer_views import explain_endpoint  # noqa: PLC0415
+        from gossiper.member.protocol.peer_views import explain_endpoint  # noqa: PLC0415
 
         timeout_seconds = arguments.check_seconds("timeout_seconds", timeout_seconds, allow_zero=False)
         return await explain_endpoint(self._runner, arguments.check_text("endpoint", endpoint), timeout_seconds)

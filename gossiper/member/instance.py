@@ -13,13 +13,13 @@ from contextlib import suppress
 from enum import Enum, auto
 
 from gossiper.errors import DeliveryError, NotRunningError
-from gossiper.member.attachments import Attachments
-from gossiper.member.direct_calls import DirectCalls
-from gossiper.member.jobs import TaskJobs, ThreadJobs
-from gossiper.member.protocol_loop import ProtocolLoop, get_handler_loop, get_running_loop_or_none
-from gossiper.member.registrations import Registrations
-from gossiper.member.runner import ProtocolRunner
-from gossiper.member.subscriptions import Subscription
+from gossiper.member.hosting.attachments import Attachments
+from gossiper.member.hosting.direct_calls import DirectCalls
+from gossiper.member.hosting.jobs import TaskJobs, ThreadJobs
+from gossiper.member.hosting.registrations import Registrations
+from gossiper.member.protocol.runner import ProtocolRunner
+from gossiper.member.threads.protocol_loop import ProtocolLoop, get_handler_loop, get_running_loop_or_none
+from gossiper.member.threads.subscriptions import Subscription
 from peerkit.log_queue import flush_logs
 
 

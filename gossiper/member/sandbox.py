@@ -17,7 +17,7 @@ from weakref import WeakSet
 
 from gossiper.config import GossipConfig
 from gossiper.errors import DeliveryError, LifecycleError
-from gossiper.member.runner import ProtocolRunner
+from gossiper.member.protocol.runner import ProtocolRunner
 from peerkit.logs import get_logger
 from peerkit.settings import ISOLATED_VARIABLE, is_in_isolated_test
 from peerkit.tls.secret import generate_secret

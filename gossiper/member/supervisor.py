@@ -19,15 +19,15 @@ from typing import TYPE_CHECKING, Final, cast
 
 from gossiper.config import GossipConfig
 from gossiper.errors import LifecycleError, NotRunningError
-from gossiper.member.direct_calls import attaching_to
 from gossiper.member.environment import Environment
+from gossiper.member.hosting.direct_calls import attaching_to
+from gossiper.member.hosting.registrations import Job, Registrations
 from gossiper.member.instance import Instance, Stage
-from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
-from gossiper.member.registrations import Job, Registrations
-from gossiper.member.runner import Clock, ProtocolRunner
+from gossiper.member.protocol.runner import Clock, ProtocolRunner
 from gossiper.member.sandbox import Sandbox
-from gossiper.member.subscriptions import Subscriber, Subscription
-from gossiper.member.watchdog import ApplicationWatchdog
+from gossiper.member.threads.protocol_loop import ProtocolLoop, check_not_forked
+from gossiper.member.threads.subscriptions import Subscriber, Subscription
+from gossiper.member.threads.watchdog import ApplicationWatchdog
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import Transport
 from peerkit.logs import get_logger

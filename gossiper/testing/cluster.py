@@ -25,7 +25,7 @@ from gossiper.errors import DeliveryError, LifecycleError
 from gossiper.member.arguments import check_endpoint, check_flag, check_seconds, check_text, reject_type
 from gossiper.member.base import GossiperBase
 from gossiper.member.gossiper import AsyncGossiper
-from gossiper.member.runner import Clock, system_clock
+from gossiper.member.protocol.runner import Clock, system_clock
 from gossiper.metrics import GossipMetrics
 from gossiper.testing.virtual_loop import VirtualClock, VirtualEventLoop
 from gossiper.transport.memory import MemoryTransport

@@ -32,8 +32,8 @@ from gossiper import (
 from gossiper.cli.main import load_config, main
 from gossiper.cli.run import EventWriter, format_text_line
 from gossiper.core.model.messages import Liveness, VersionedValue
-from gossiper.member.persistence import IDENTITY_FILE_NAME, MemberFiles
-from gossiper.member.reports import event_to_dict
+from gossiper.member.protocol.persistence import IDENTITY_FILE_NAME, MemberFiles
+from gossiper.member.protocol.reports import event_to_dict
 from peerkit.cli import format_json_line
 from peerkit.tls.credentials import is_loopback
 

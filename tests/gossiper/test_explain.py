@@ -37,7 +37,7 @@ from gossiper.explain.collector import add_remote_results, explain, resolve_endp
 from gossiper.explain.explanation import Explanation, ProbeResult, Reason
 from gossiper.explain.recorder import ENDPOINTS_MAX, RECORDS_MAX, History, HistoryRecord
 from gossiper.explain.text import WIDTH_MAX, WIDTH_MIN, format_duration, format_explanation, format_sparkline
-from gossiper.member.reports import build_failure_detector_report, compute_evidence_ages
+from gossiper.member.protocol.reports import build_failure_detector_report, compute_evidence_ages
 from gossiper.testing import MemoryCluster, RunVirtual
 
 A, B, C, D, E = (f"10.0.0.{number}:7000" for number in range(5))

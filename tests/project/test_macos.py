@@ -17,7 +17,7 @@ import pytest
 import gossiper_tools.kvstore.serve
 from antientropy.stores import lmdb_files
 from gossiper import admin
-from gossiper.member.runner import system_clock
+from gossiper.member.protocol.runner import system_clock
 from gossiper_tools.kvstore import KvStoreConfig
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 from peerkit import files

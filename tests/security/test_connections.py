@@ -345,7 +345,7 @@ async def test_seed_from_dns_is_verified_by_its_name(
     class Answer(list[Any]):
         qname = "kvstore."
 
-    monkeypatch.setattr("gossiper.seeds_dns.Resolver", type("Resolver", (), {"resolve": resolve}))
+    monkeypatch.setattr("gossiper.seeds.dns_records.Resolver", type("Resolver", (), {"resolve": resolve}))
     settings = make_settings(world.issue(hosts=["localhost", name]))
     async with AsyncGossiper(make_config()) as first:
         port = first.endpoint.rpartition(":")[2]

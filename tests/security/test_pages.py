@@ -143,7 +143,7 @@ def test_no_response_can_be_framed_or_sniffed(secure_page: tuple[Gossiper, str])
 
 def test_page_has_no_way_to_turn_text_into_markup() -> None:
     """The HTML is static, and its script must use none of the DOM interfaces that parse or run a string."""
-    text = resources.files("gossiper").joinpath("page.html").read_text("utf-8")
+    text = resources.files("gossiper.web").joinpath("page.html").read_text("utf-8")
     sinks = r"[a-z]HTML|document\.write|DOMParser|ContextualFragment|srcdoc|\beval\b|Function\(|\.(href|src)\b"
     assert not re.findall(sinks, text)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-from gossiper.member.persistence import LOCK_NAME
+from gossiper.member.protocol.persistence import LOCK_NAME
 from gossiper_tools.kvstore.client import KeyValueClient
 from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.kvstore.devcluster.children import READY_SECONDS_MAX, Child, ChildError, reserve_port, wait_until

@@ -28,8 +28,8 @@ from gossiper import (
     StateChanged,
 )
 from gossiper.core.model.effects import SeedsChanged
-from gossiper.member.persistence import MemberFiles
-from gossiper.member.subscriptions import Subscription
+from gossiper.member.protocol.persistence import MemberFiles
+from gossiper.member.threads.subscriptions import Subscription
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import START_WALL_SECONDS, VirtualClock, run
 

@@ -14,8 +14,8 @@ from members import Members, cluster_of
 from gossiper import AsyncGossiper, Event, GossipConfig, Gossiper, LeaderChanged
 from gossiper.core.model.messages import Heartbeat, WatchRequest
 from gossiper.errors import TransportError
-from gossiper.member.jobs import ThreadJobs
-from gossiper.member.persistence import MemberFiles
+from gossiper.member.hosting.jobs import ThreadJobs
+from gossiper.member.protocol.persistence import MemberFiles
 from gossiper.transport.memory import MemoryTransport
 
 

@@ -10,7 +10,7 @@ from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, LifecycleError, NotRunningError
 from gossiper.core.model.application_states import GONE_EXPIRE_SECONDS
-from gossiper.member.persistence import PEERS_FILE_NAME
+from gossiper.member.protocol.persistence import PEERS_FILE_NAME
 
 NEW_HOST_ID = "00000000-0000-4000-8000-000000000009"
 
@@ -264,7 +264,7 @@ async def test_removal_survives_restart_of_all_other_members(
     await cluster.crash(victim)
     nodes[0].remove(victim.host_id)
     # The combined states of these members exceed the size limit of the peers file.
-    monkeypatch.setattr("gossiper.member.persistence.MESSAGE_BYTES_MAX", 40_000)
+    monkeypatch.setattr("gossiper.member.protocol.persistence.MESSAGE_BYTES_MAX", 40_000)
     for number in range(4 if others_leave else 0):
         states = {"data": "x" * 14_500}
         leaving = await cluster.start_node(f"10.0.1.{number + 1}:7000", metadata=states)

@@ -25,7 +25,7 @@ from gossiper.core.model.messages import (
 from gossiper.core.model.versions import version_of
 from gossiper.errors import PeerProtocolError, TransportError
 from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
-from gossiper.member.persistence import MemberFiles
+from gossiper.member.protocol.persistence import MemberFiles
 from gossiper.testing import VirtualClock
 from gossiper.testing.virtual_loop import START_WALL_SECONDS
 from gossiper.transport.base import CallHandler, Handler

@@ -9,8 +9,8 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, format_explanation
-from gossiper.member.peer_views import collect_phi_report
-from gossiper.member.reports import PhiReport
+from gossiper.member.protocol.peer_views import collect_phi_report
+from gossiper.member.protocol.reports import PhiReport
 
 #: The time in which all members detect the silence of a punctual one.
 PUNCTUAL_SECONDS = 4.6
@@ -301,7 +301,7 @@ async def test_another_monitor_has_the_values_if_the_watcher_has_failed_since(cl
 async def test_calls_are_bounded_and_start_with_the_members_that_are_down(
     cluster: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossiper.member.peer_views.PHI_REQUESTS_MAX", 4)
+    monkeypatch.setattr("gossiper.member.protocol.peer_views.PHI_REQUESTS_MAX", 4)
     await asyncio.sleep(3)
     node, *_, member = cluster.nodes
     await time_conviction(cluster, member)

@@ -24,7 +24,7 @@ from gossiper import (
     format_explanation,
 )
 from gossiper.core.model.versions import Now
-from gossiper.member.persistence import MemberFiles
+from gossiper.member.protocol.persistence import MemberFiles
 
 SEED, OTHER = "127.0.1.1:7000", "127.0.1.2:7000"
 SEED_RANGE, OTHER_RANGE = "127.0.1.1:7000-7019", "127.0.1.2:7000-7019"

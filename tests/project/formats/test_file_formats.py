@@ -30,8 +30,8 @@ from gossiper import GossipConfig
 from gossiper.coordination.jobs.records import Outcome, RunRecord
 from gossiper.core.model.messages import Sender
 from gossiper.core.state.quarantine import SavedPeer
-from gossiper.member.job_records import RecordFile
-from gossiper.member.persistence import HostIdentity, MemberFiles, _encode_peer, decode_saved_peers
+from gossiper.member.protocol.job_records import RecordFile
+from gossiper.member.protocol.persistence import HostIdentity, MemberFiles, _encode_peer, decode_saved_peers
 from gossiper_tools.kvstore.backup import restore_backup, write_backup
 from gossiper_tools.kvstore.client import KeyValue, Mutation
 from gossiper_tools.kvstore.cluster.backups import CommitMarker

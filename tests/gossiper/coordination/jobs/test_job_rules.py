@@ -36,7 +36,7 @@ from gossiper.core.model.messages import GossipDigestSyn
 from gossiper.core.model.versions import COUNTERS_PER_TICK
 from gossiper.engine import NodeEvent
 from gossiper.limits import JOB_RECORDS_MAX, TOKEN_MAX
-from gossiper.member.reports import build_job_reports
+from gossiper.member.protocol.reports import build_job_reports
 
 A, B = list_peers(2)
 #: A test starts at 22:13:20 UTC, together with a period. Its node leads 700 ms later.

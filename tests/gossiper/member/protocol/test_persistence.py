@@ -25,7 +25,7 @@ from gossiper.core.model.messages import PROTOCOL_VERSION, EndpointState, Gossip
 from gossiper.core.state.quarantine import SavedPeer, round_seen_time
 from gossiper.errors import LocalStateError
 from gossiper.limits import INTEGER_MAX
-from gossiper.member.persistence import (
+from gossiper.member.protocol.persistence import (
     IDENTITY_FILE_NAME,
     LOCK_NAME,
     PEERS_FILE_NAME,
@@ -182,7 +182,7 @@ def test_closed_files_reject_writes(tmp_path: Path) -> None:
 
 def test_killed_process_releases_the_lock_even_if_a_forked_child_survives(tmp_path: Path) -> None:
     program = (
-        "import os, pathlib, sys; from gossiper.member.persistence import MemberFiles\n"
+        "import os, pathlib, sys; from gossiper.member.protocol.persistence import MemberFiles\n"
         "files = MemberFiles(pathlib.Path(sys.argv[1])); files.store_generation(9)\n"
         "if not os.fork():\n    print('forked', flush=True)\n"
         "os.read(0, 1)"
@@ -275,7 +275,7 @@ def test_saved_peers_are_loaded_and_a_corrupt_file_is_ignored(tmp_path: Path, ca
 
 def test_peers_are_truncated_to_the_message_size_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     size_bytes = len(codec.encode(GossipDigestAck2(SENDER, PEERS)))
-    monkeypatch.setattr("gossiper.member.persistence.MESSAGE_BYTES_MAX", size_bytes - 1)
+    monkeypatch.setattr("gossiper.member.protocol.persistence.MESSAGE_BYTES_MAX", size_bytes - 1)
     with MemberFiles(tmp_path) as files:
         files.store_peers(SENDER, PEERS)
         assert files.load_peers() == PEERS[:1]

@@ -11,8 +11,8 @@ from typing import Final
 from gossiper.coordination.jobs.effects import EndRun, StartRun
 from gossiper.coordination.jobs.periods import Schedule, to_datetime
 from gossiper.member.arguments import check_seconds
-from gossiper.member.subscriptions import ItemQueue
-from gossiper.member.watchdog import ApplicationWatchdog
+from gossiper.member.threads.subscriptions import ItemQueue
+from gossiper.member.threads.watchdog import ApplicationWatchdog
 
 
 class Tenure:

@@ -13,9 +13,8 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import GossipConfig, Gossiper
-from gossiper.member import history
 from gossiper.metrics import TEXTS
-from gossiper.web import WebPage, page
+from gossiper.web import WebPage, history, page
 from peerkit.http import WebListener
 
 TIMEOUT_SECONDS = 20.0

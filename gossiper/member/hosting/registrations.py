@@ -16,7 +16,7 @@ from weakref import WeakSet
 from gossiper.coordination.jobs.periods import Schedule
 from gossiper.errors import LifecycleError
 from gossiper.limits import ROLES_PER_MEMBER_MAX
-from gossiper.member.subscriptions import Subscriber
+from gossiper.member.threads.subscriptions import Subscriber
 
 if TYPE_CHECKING:
     import grpc.aio

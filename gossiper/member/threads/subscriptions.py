@@ -19,7 +19,7 @@ from gossiper.core.model.messages import UserEvent
 from gossiper.errors import LifecycleError
 from gossiper.limits import EVENT_QUEUE_MAX
 from gossiper.member.arguments import check_seconds
-from gossiper.member.protocol_loop import Wakeup, get_running_loop_or_none
+from gossiper.member.threads.protocol_loop import Wakeup, get_running_loop_or_none
 
 T = TypeVar("T")
 

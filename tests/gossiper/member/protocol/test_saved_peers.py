@@ -24,7 +24,7 @@ from gossiper.core.model.messages import (
 from gossiper.core.state.liveness import RUNNING_INTERVALS
 from gossiper.core.state.quarantine import SavedPeer, SavedPeers, build_rejection_state, round_seen_time
 from gossiper.errors import LifecycleError
-from gossiper.member.persistence import IDENTITY_FILE_NAME, PEERS_FILE_NAME, MemberFiles
+from gossiper.member.protocol.persistence import IDENTITY_FILE_NAME, PEERS_FILE_NAME, MemberFiles
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
 HOST_C = f"host-{C}"

@@ -19,7 +19,7 @@ from job_periods import LONG_SECONDS, compute_long_interval
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig, Gossiper, Run, Tenure
-from gossiper.member.jobs import build_schedule
+from gossiper.member.hosting.jobs import build_schedule
 from gossiper.testing import VirtualClock
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 

@@ -16,8 +16,8 @@ from gossiper.errors import TransportError
 from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
 from gossiper.explain.explanation import GOSSIP_ENDED_REASON, Explanation, ProbeResult
 from gossiper.limits import PHI_REQUESTS_MAX, VIEW_REQUESTS_IN_FLIGHT_MAX
-from gossiper.member.reports import FailureDetectorReport, build_failure_detector_report
-from gossiper.member.runner import ProtocolRunner
+from gossiper.member.protocol.reports import FailureDetectorReport, build_failure_detector_report
+from gossiper.member.protocol.runner import ProtocolRunner
 
 
 async def explain_endpoint(runner: ProtocolRunner, name: str, timeout_seconds: float) -> Explanation:

@@ -20,7 +20,7 @@ from gossiper.core.model.versions import Now, next_generation
 from gossiper.core.state.quarantine import SavedPeer
 from gossiper.errors import LocalStateError
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
-from gossiper.member.persistence import HostIdentity, MemberFiles
+from gossiper.member.protocol.persistence import HostIdentity, MemberFiles
 from gossiper.seeds import ALONE_RELOAD_SECONDS_MAX, Seeds, compute_backoff_seconds
 from gossiper.version import __version__
 from peerkit.tls.errors import TlsError

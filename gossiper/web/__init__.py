@@ -38,9 +38,9 @@ from gossiper.core.model.messages import Liveness
 from gossiper.errors import GossipError, NotRunningError
 from gossiper.explain.text import format_explanation
 from gossiper.member.gossiper import AsyncGossiper, Gossiper
-from gossiper.member.history import EventHistory
-from gossiper.member.peer_views import collect_views
-from gossiper.member.reports import job_to_dict
+from gossiper.member.protocol.peer_views import collect_views
+from gossiper.member.protocol.reports import job_to_dict
+from gossiper.web.history import EventHistory
 from peerkit.http import SECURITY_HEADERS, RequestGuard, WebListener, respond, serve_metrics
 
 if TYPE_CHECKING:
@@ -291,7 +291,7 @@ class _BackgroundCache:
 
 def page(control: object = None) -> str:
     """Return the HTML of the status page. ``control`` configures the buttons that control a local cluster."""
-    text = resources.files("gossiper").joinpath("page.html").read_text("utf-8")
+    text = resources.files("gossiper.web").joinpath("page.html").read_text("utf-8")
     return text.replace("/*control*/ null", json.dumps(control).replace("<", "\\u003c"))
 
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TypeVar
 
-from gossiper.member.protocol_loop import call_on_loop, check_not_forked, get_running_loop_or_none
+from gossiper.member.threads.protocol_loop import call_on_loop, check_not_forked, get_running_loop_or_none
 
 T = TypeVar("T")
 

@@ -292,6 +292,6 @@ def _parse_seed_file(path: Path) -> list[str]:
 
 
 async def _look_up(name: str, port: int | None) -> Mapping[str, tuple[str, ...]]:
-    from gossiper.seeds_dns import look_up  # noqa: PLC0415 - dnspython takes a tenth of a second to import
+    from gossiper.seeds.dns_records import look_up  # noqa: PLC0415 - dnspython takes a tenth of a second to import
 
     return await look_up(name, port)

@@ -34,7 +34,7 @@ from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import Transport
 from peerkit.logs import LogLimiter, get_logger
 
-logger = get_logger("gossiper.member.runner")
+logger = get_logger("gossiper.member.protocol.runner")
 
 #: A connection to a peer that is not a neighbor is closed when it has been idle for the longer of these times.
 CONNECTION_IDLE_INTERVALS: Final = 5

@@ -245,7 +245,7 @@ def test_member_can_start_after_a_fork_but_cannot_be_inherited_while_running() -
 
 def test_green_threads_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     """Green threads are rejected with an error, because ``start`` would otherwise hang forever."""
-    monkeypatch.setattr("gossiper.member.protocol_loop._loops", {})
+    monkeypatch.setattr("gossiper.member.threads.protocol_loop._loops", {})
     monkeypatch.setattr("_thread.start_new_thread", lambda *_: 0)
     with pytest.raises(LifecycleError, match="gthread"):
         Gossiper(make_config()).start()

@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from gossiper import AsyncGossiper, Gossiper, LifecycleError, NotRunningError, Status, UnreachableError
-from gossiper.member.persistence import MemberFiles
+from gossiper.member.protocol.persistence import MemberFiles
 from gossiper.testing import BlockingCluster, MemoryCluster, run
 
 ENDPOINT = "127.0.0.9:7000"

@@ -24,13 +24,13 @@ from gossiper.coordination.jobs.records import Outcome
 from gossiper.coordination.roles import ROLE_SYNTAX, is_valid_role
 from gossiper.errors import NotRunningError
 from gossiper.member.arguments import check_count, check_number, check_seconds, check_text
-from gossiper.member.direct_calls import DirectCalls
-from gossiper.member.protocol_loop import ProtocolLoop, run_on_loop
-from gossiper.member.registrations import Job, Registrations
-from gossiper.member.runner import ProtocolRunner
-from gossiper.member.runs import Execution, RunQueue
-from gossiper.member.subscriptions import Subscription
-from gossiper.member.watchdog import ApplicationWatchdog
+from gossiper.member.hosting.direct_calls import DirectCalls
+from gossiper.member.hosting.registrations import Job, Registrations
+from gossiper.member.protocol.runner import ProtocolRunner
+from gossiper.member.threads.protocol_loop import ProtocolLoop, run_on_loop
+from gossiper.member.threads.runs import Execution, RunQueue
+from gossiper.member.threads.subscriptions import Subscription
+from gossiper.member.threads.watchdog import ApplicationWatchdog
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import get_logger
 from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, is_called_by

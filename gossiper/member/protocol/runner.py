@@ -60,11 +60,10 @@ from gossiper.errors import (
     PeerProtocolError,
 )
 from gossiper.explain.recorder import Recorder
-from gossiper.member.engine_access import EngineAccess
-from gossiper.member.health import Health
-from gossiper.member.job_records import RecordFile
-from gossiper.member.outbound import OutboundCalls
-from gossiper.member.persistence import (
+from gossiper.member.protocol.health import Health
+from gossiper.member.protocol.job_records import RecordFile
+from gossiper.member.protocol.outbound import OutboundCalls
+from gossiper.member.protocol.persistence import (
     HostIdentity,
     MemberFiles,
     affects_saved_peers,
@@ -72,17 +71,18 @@ from gossiper.member.persistence import (
     decode_saved_peers,
     select_gone_states,
 )
-from gossiper.member.progress import STALL_SECONDS_MAX, START_SECONDS_MAX, StartupProgress
-from gossiper.member.reports import build_job_reports, iterate_job_gauges, log_event
-from gossiper.member.runs import RunQueue
-from gossiper.member.startup import (
+from gossiper.member.protocol.progress import STALL_SECONDS_MAX, START_SECONDS_MAX, StartupProgress
+from gossiper.member.protocol.reports import build_job_reports, iterate_job_gauges, log_event
+from gossiper.member.protocol.startup import (
     build_engine_config,
     choose_endpoint,
     prepare_start,
     supply_seeds,
 )
-from gossiper.member.subscriptions import Subscriber
-from gossiper.member.watchdog import ApplicationWatchdog
+from gossiper.member.threads.engine_access import EngineAccess
+from gossiper.member.threads.runs import RunQueue
+from gossiper.member.threads.subscriptions import Subscriber
+from gossiper.member.threads.watchdog import ApplicationWatchdog
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult, Seeds
 from gossiper.transport.base import Transport

@@ -11,7 +11,7 @@ from gossiper.coordination.events import Event
 from gossiper.core.model.application_states import ApplicationState
 from gossiper.core.model.events import StateChanged
 from gossiper.core.model.messages import UserEvent
-from gossiper.member.reports import event_to_dict
+from gossiper.member.protocol.reports import event_to_dict
 
 #: The number of membership and leadership events that are kept.
 CLUSTER_EVENTS_MAX: Final = 200

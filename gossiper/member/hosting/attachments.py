@@ -11,10 +11,10 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 
 from gossiper.errors import NotRunningError
-from gossiper.member.direct_calls import DirectCalls, attaching_to
-from gossiper.member.progress import STALL_SECONDS_MAX, START_SECONDS_MAX
-from gossiper.member.protocol_loop import ProtocolLoop, run_on_loop
-from gossiper.member.runner import ProtocolRunner
+from gossiper.member.hosting.direct_calls import DirectCalls, attaching_to
+from gossiper.member.protocol.progress import STALL_SECONDS_MAX, START_SECONDS_MAX
+from gossiper.member.protocol.runner import ProtocolRunner
+from gossiper.member.threads.protocol_loop import ProtocolLoop, run_on_loop
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)

@@ -38,9 +38,9 @@ from gossiper.errors import (
     UnreachableError,
 )
 from gossiper.member import arguments
-from gossiper.member.protocol_loop import run_on_loop
-from gossiper.member.registrations import Registrations
-from gossiper.member.runner import DELIVERY_POLL_SECONDS, ProtocolRunner
+from gossiper.member.hosting.registrations import Registrations
+from gossiper.member.protocol.runner import DELIVERY_POLL_SECONDS, ProtocolRunner
+from gossiper.member.threads.protocol_loop import run_on_loop
 from gossiper.v1.calls_pb2 import CallRequest, CallResponse
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import get_logger

@@ -12,7 +12,7 @@ from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.core.model.messages import Liveness
-from gossiper.member import outbound, peer_views
+from gossiper.member.protocol import outbound, peer_views
 from gossiper.testing import Crossing
 
 

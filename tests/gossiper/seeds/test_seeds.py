@@ -24,9 +24,8 @@ from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossiper import seeds_dns
 from gossiper.errors import ConfigError
-from gossiper.seeds import SEED_FILE_BYTES_MAX, SEED_SOURCES_MAX, ReloadResult, Seeds, parse_entries
+from gossiper.seeds import SEED_FILE_BYTES_MAX, SEED_SOURCES_MAX, ReloadResult, Seeds, dns_records, parse_entries
 from gossiper.testing.virtual_loop import run
 
 A, B, C = "10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"
@@ -325,7 +324,7 @@ async def test_resolution_failure_is_reported(
     }
     server.rcodes = {("sick", "AAAA"): dns.rcode.SERVFAIL}
     monkeypatch.setattr("gossiper.seeds.SEEDS_MAX", 2)
-    monkeypatch.setattr(seeds_dns, "SRV_TARGETS_MAX", 2)
+    monkeypatch.setattr(dns_records, "SRV_TARGETS_MAX", 2)
     assert keyword in await get_load_error(entry)
 
 
@@ -333,7 +332,7 @@ async def test_resolution_failure_is_reported(
 async def test_unresponsive_name_server_times_out(
     server: NameServer, monkeypatch: pytest.MonkeyPatch, silent: tuple[str, str] | None
 ) -> None:
-    monkeypatch.setattr(seeds_dns, "DNS_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(dns_records, "DNS_TIMEOUT_SECONDS", 0.5)
     server.records = {("slow", "A"): ["10.0.0.1"], ("_s._tcp.slow", "SRV"): ["0 0 1 slow."]}
     server.silent = {silent} if silent else set()
     server.sends_garbage = silent is None
@@ -415,7 +414,7 @@ async def test_internal_error_affects_only_one_source(
     async def raise_eof(*_: object) -> list[str]:
         raise EOFError
 
-    monkeypatch.setattr(seeds_dns, "look_up", raise_eof)
+    monkeypatch.setattr(dns_records, "look_up", raise_eof)
     result = await make_seeds(A, "dns:app:7000").reload()
     assert (result.seeds, result.errors) == ((A,), ("dns:app:7000: EOFError",))
     assert "internal_error seeds=dns:app:7000" in caplog.text

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError, UserEvent
-from gossiper.member.engine_access import EngineAccess
-from gossiper.member.protocol_loop import ProtocolLoop, _get_protocol_loop
-from gossiper.member.runs import Tenure
+from gossiper.member.threads.engine_access import EngineAccess
+from gossiper.member.threads.protocol_loop import ProtocolLoop, _get_protocol_loop
+from gossiper.member.threads.runs import Tenure
 from gossiper.testing import MemoryCluster, run
 from peerkit import log_queue
 from peerkit.logs import get_logger

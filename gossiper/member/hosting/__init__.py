@@ -1,0 +1,1 @@
+"""Runs the application's attachments, handlers and jobs."""
