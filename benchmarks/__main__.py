@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks import report
-from benchmarks.common import RESULTS, ROOT, Json, collect_environment, format_environment, log_progress
+from benchmarks.support.common import RESULTS, ROOT, Json, collect_environment, format_environment, log_progress
 
 #: The benchmarks that report only counts and virtual time, so they run concurrently. Other load affects only the trace
 #: that ``detector_quality`` records, which all of its detectors replay, and slightly the packets that
@@ -91,10 +91,16 @@ def wait_until_idle() -> None:
     raise BenchmarkError("the machine did not become idle; stop the other work and run the command again")
 
 
+def find_module(name: str) -> str:
+    """Return the module of a benchmark, which is in the folder of its subject unless it covers several."""
+    path = next(Path(__file__).parent.glob(f"*/{name}.py"), None)
+    return f"benchmarks.{name}" if path is None else f"benchmarks.{path.parent.name}.{name}"
+
+
 def run_benchmark(name: str) -> Json:
     """Run one benchmark in a new process, print its tables and return its result."""
     log_progress(f"== {name}")
-    command = [sys.executable, "-m", f"benchmarks.{name}", "--json"]
+    command = [sys.executable, "-m", find_module(name), "--json"]
     process = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
     if process.returncode:
         raise BenchmarkError(f"it exited with status {process.returncode}")

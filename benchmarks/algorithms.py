@@ -25,9 +25,9 @@ from antientropy.core.merkle import HashTree
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import SketchBank
 from antientropy.core.tokens import ALL_TOKENS
-from benchmarks.common import ROOT, Json, create_parser, format_table, print_result
-from benchmarks.engines import EnginePair
-from benchmarks.states import Difference, build_snapshot
+from benchmarks.support.common import ROOT, Json, create_parser, format_table, print_result
+from benchmarks.support.engines import EnginePair
+from benchmarks.support.states import Difference, build_snapshot
 from gossiper import PhiAccrualFailureDetector
 
 MEMBERS: Final = 1_000

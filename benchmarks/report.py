@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, TypeVar
 
-from benchmarks.common import RESULTS, ROOT, Json, format_bytes, format_compression, format_environment
-from benchmarks.engines import MONITORS
-from benchmarks.plots import Series, draw_detector_quality, draw_digests, draw_plot, group_by_peer
-from benchmarks.states import Difference
+from benchmarks.support.common import RESULTS, ROOT, Json, format_bytes, format_compression, format_environment
+from benchmarks.support.engines import MONITORS
+from benchmarks.support.plots import Series, draw_detector_quality, draw_digests, draw_plot, group_by_peer
+from benchmarks.support.states import Difference
 
 DOCUMENTS: Final = (ROOT / "docs" / "measured.md", ROOT / "README.md")
 PLOTS: Final = ROOT / "docs" / "plots"
@@ -25,7 +25,7 @@ _V = TypeVar("_V", float, tuple[float, float])
 
 
 def collect_idle_cpu(result: Json) -> Series:
-    """Return the CPU time of an idle member, in percent of a core, from the result of ``benchmarks.processes``."""
+    """Return the CPU time of an idle member, in percent of a core, from the result of ``benchmarks.membership.processes``."""
     prefix = "idle_cpu_percent"
     return {
         member["title"]: {

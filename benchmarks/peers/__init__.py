@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from benchmarks.common import ROOT, Json, report_skip
+from benchmarks.support.common import ROOT, Json, report_skip
 
 BUILD: Final = ROOT / "build" / "peers"
 TIMEOUT_SECONDS: Final = 1800
@@ -114,7 +114,7 @@ def skip_if_unavailable(peer: Peer) -> Iterator[None]:
         report_skip(peer.title, error)
 
 
-#: Installs kinship for ``python/member.py``. It has no run command, since ``benchmarks.processes`` starts members.
+#: Installs kinship for ``python/member.py``. It has no run command, since ``benchmarks.membership.processes`` starts members.
 PYTHON: Final = Peer(
     "python",
     "kinship 0.4.0",

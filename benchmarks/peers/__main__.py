@@ -19,10 +19,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy import LmdbRowStore, Row, TokenRange
-from benchmarks import repair
-from benchmarks.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
 from benchmarks.peers import CASSANDRA, RECONCILIATION, Peer, skip_if_unavailable
-from benchmarks.rows import build_changes, create_stores
+from benchmarks.replication import repair
+from benchmarks.support.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
+from benchmarks.support.rows import build_changes, create_stores
 
 _FULL_RANGE: Final = TokenRange.full()
 

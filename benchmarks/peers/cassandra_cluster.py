@@ -1,4 +1,4 @@
-"""Three nodes of Apache Cassandra for :mod:`benchmarks.repair_trials`, run from the jars of the built peer."""
+"""Three nodes of Apache Cassandra for :mod:`benchmarks.support.repair_trials`, run from the jars of the built peer."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
-from benchmarks.common import Json
 from benchmarks.peers import BUILD, CASSANDRA, cql
-from benchmarks.repair_trials import KEY_PATTERN, Rows, TrialError, measure_cost, wait_until_quiet
+from benchmarks.support.common import Json
+from benchmarks.support.repair_trials import KEY_PATTERN, Rows, TrialError, measure_cost, wait_until_quiet
 from gossiper_tools.kvstore.devcluster.children import wait_until
 
 NODES: Final = range(3)
@@ -110,7 +110,7 @@ def run_cassandra() -> Iterator[CassandraCluster]:
 
 
 class CassandraCluster:
-    """The nodes, with the methods of :class:`benchmarks.repair_trials.Cluster`. They stop when ``stack`` closes."""
+    """The nodes, with the methods of :class:`benchmarks.support.repair_trials.Cluster`. They stop when ``stack`` closes."""
 
     def __init__(self, stack: ExitStack, directory: Path) -> None:
         self._stack = stack

@@ -19,7 +19,7 @@ from pages import find_example, find_files, read_page
 from replicated_dicts import HOUR, Store
 from sharded_nodes import KEYS, ShardedCluster, in_cluster
 
-from benchmarks.common import RESULTS
+from benchmarks.support.common import RESULTS
 from gossiper import AsyncGossiper, CallError, ConfigError, GossipConfig, Gossiper, Run, Tenure
 from gossiper.testing import MemoryCluster, run
 from gossiper_tools.kvstore.devcluster.children import reserve_port

@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks import __main__ as runner
 from benchmarks import report
-from benchmarks.common import RESULTS, Json
+from benchmarks.support.common import RESULTS, Json
 
 pytestmark = pytest.mark.slow
 

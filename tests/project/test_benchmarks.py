@@ -18,24 +18,16 @@ from typing import Any
 
 import pytest
 
-from benchmarks import (
-    data_centers,
-    detection,
-    detector_quality,
-    digests,
-    exchange,
-    large_table,
-    process_cluster,
-    processes,
-    spread,
-    steady_changes,
-    store,
-)
-from benchmarks.common import RESULTS, ROOT, print_result, read_cpu_seconds
-from benchmarks.engines import HEARTBEATS, MODES, MONITORS, EnginePair, count_sent_bytes
-from benchmarks.members import imitate_cassandra
+from benchmarks.__main__ import find_module
+from benchmarks.gossip import data_centers, digests, exchange, large_table, spread, steady_changes
+from benchmarks.kvstore import store
+from benchmarks.membership import detection, detector_quality, processes
 from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST
-from benchmarks.states import Difference, build_snapshot
+from benchmarks.support import process_cluster
+from benchmarks.support.common import RESULTS, ROOT, print_result, read_cpu_seconds
+from benchmarks.support.engines import HEARTBEATS, MODES, MONITORS, EnginePair, count_sent_bytes
+from benchmarks.support.members import imitate_cassandra
+from benchmarks.support.states import Difference, build_snapshot
 from gossiper.testing import run as run_virtual
 
 #: The deadline of a benchmark. One that takes 20 s alone has taken 100 s beside tests that run many processes.
@@ -46,7 +38,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(RUN_SECONDS_MAX + 20)]
 
 def run_benchmark(name: str, *arguments: str) -> dict[str, Any]:
     """Run one benchmark and return its JSON output."""
-    command = [sys.executable, "-m", f"benchmarks.{name}", *arguments, "--json"]
+    command = [sys.executable, "-m", find_module(name), *arguments, "--json"]
     process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=RUN_SECONDS_MAX)
     assert process.returncode == 0, process.stderr
     result: dict[str, Any] = json.loads(process.stdout)
@@ -178,7 +170,7 @@ def test_joining_ten_thousand_members_takes_bytes_in_proportion(monkeypatch: pyt
 
 
 def test_digests_without_java_show_marked_records_and_draw_a_plot(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "benchmarks.digests", "--members=10,20", f"--plot={tmp_path / 'plot.svg'}"]
+    command = [sys.executable, "-m", "benchmarks.gossip.digests", "--members=10,20", f"--plot={tmp_path / 'plot.svg'}"]
     environment = os.environ | {"PATH": str(tmp_path)}
     output = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True).stdout
     assert len(re.findall(r"Cassandra.*recorded .*→.*\| +- \|", output)) == 6

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import beside_cassandra, common
-from benchmarks.common import Json, collect_environment
-from benchmarks.repair_trials import Rows, TrialError, Trials
+from benchmarks.kvstore import beside_cassandra
+from benchmarks.support import common
+from benchmarks.support.common import Json, collect_environment
+from benchmarks.support.repair_trials import Rows, TrialError, Trials
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf import text_format
 from xxhash import xxh3_64_intdigest, xxh32_intdigest
 
-from benchmarks.engines import EnginePair
+from benchmarks.support.engines import EnginePair
 from gossiper.v1 import gossip_pb2
 
 PROTO: Final = (Path(__file__).parents[3] / "proto" / "gossiper" / "v1" / "gossip.proto").read_text()

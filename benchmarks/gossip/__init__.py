@@ -1,0 +1,1 @@
+"""Benchmarks of the digest exchange, and of how states spread."""

@@ -1,0 +1,128 @@
+"""Compare the bytes and CPU time of a digest exchange with those of Cassandra, chitchat and memberlist.
+
+Usage: ``python -m benchmarks.gossip.exchange [--endpoints N,...] [--rounds N] [--without-peers] [--json]``
+
+Every library gets the same two nodes (see ``benchmarks/support/states.py``), which exchange messages until they agree. Bytes
+are the size of all those messages, before the compression and the headers of the transport. CPU time covers both
+nodes. For gossiper, that is the first SYN, encoding, validation and all of ``GossipEngine.handle``.
+``benchmarks/peers/__init__.py`` lists the tools that the other libraries require.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import statistics
+import tempfile
+import time
+from collections import defaultdict
+from itertools import product
+from pathlib import Path
+from typing import Final
+
+from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST, Peer, skip_if_unavailable
+from benchmarks.support.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
+from benchmarks.support.engines import MODES, MONITORS, EnginePair
+from benchmarks.support.states import Difference, build_snapshot
+
+#: The program for chitchat passes the heartbeats in one datagram, which limits the size of the cluster.
+OTHER_PEERS_ENDPOINTS_MAX: Final = 1000
+#: An exchange is repeated for this much CPU time, including its setup, within the range of repetitions.
+SAMPLE_SECONDS: Final = 0.5
+REPETITIONS_MIN: Final = 3
+REPETITIONS_MAX: Final = 300
+FOOTNOTE: Final = "† Not like with like: monitors do not gossip heartbeats, so these nodes have nothing to exchange."
+
+
+def measure_gossiper(snapshot: Json, failure_detection: str) -> Json:
+    """Return the bytes, the calls and the median CPU time with which the nodes of ``snapshot`` synchronize."""
+    pair = EnginePair(snapshot, failure_detection)
+    pair.synchronize()  # The nodes of a running cluster have met before, so equal ones send only a checksum.
+    pair.load(snapshot)
+    messages = pair.synchronize()
+    assert pair.is_converged()
+    gc.collect()
+    times: list[float] = []
+    end_time = time.process_time() + SAMPLE_SECONDS
+    while len(times) < REPETITIONS_MIN or (len(times) < REPETITIONS_MAX and time.process_time() < end_time):
+        pair.load(snapshot)
+        start_time = time.process_time()
+        pair.synchronize()
+        times.append(time.process_time() - start_time)
+    return {"bytes": sum(map(len, messages)), "calls": len(messages) // 2, "cpu_us": statistics.median(times) * 1e6}
+
+
+def measure_case(endpoints: int, difference: Difference, peers: list[Peer], path: Path) -> dict[str, Json]:
+    """Return the cost of one case for gossiper's modes and for ``peers``, by title. ``path`` is a scratch file."""
+    log_progress(f"{endpoints:,} endpoints, {difference}")
+    snapshot = build_snapshot(endpoints, difference)
+    path.write_text(json.dumps(snapshot))
+    costs = {title: measure_gossiper(snapshot, mode) for title, mode in MODES.items()}
+    for peer in peers:
+        if peer is CASSANDRA:
+            costs[peer.title] = peer.run(path)
+        elif difference is Difference.HEARTBEATS and endpoints <= OTHER_PEERS_ENDPOINTS_MAX:
+            variants = peer.run(path)
+            for name, cost in variants.items():
+                costs[f"{peer.title} ({name})" if len(variants) > 1 else peer.title] = cost
+    return costs
+
+
+def measure(sizes: list[int], rounds: int, candidates: list[Peer]) -> list[Json]:
+    """Return the median cost for each library, difference and cluster size. The libraries take turns."""
+    peers = []
+    for peer in candidates:
+        with skip_if_unavailable(peer):
+            peer.build()
+            peers.append(peer)
+    samples: dict[tuple[Difference, str, int], list[Json]] = defaultdict(list)
+    with tempfile.TemporaryDirectory(prefix="benchmark-") as directory:
+        for endpoints, difference, _ in product(sizes, Difference, range(rounds)):
+            for title, cost in measure_case(endpoints, difference, peers, Path(directory) / "state.json").items():
+                samples[difference, title, endpoints].append(cost)
+    return [
+        {"difference": difference.value, "peer": title, "endpoints": endpoints}
+        | {key: statistics.median_low(run[key] for run in runs) for key in runs[0]}
+        for (difference, title, endpoints), runs in samples.items()
+    ]
+
+
+def format_result(cases: list[Json]) -> str:
+    """Return the tables of bytes, CPU time and calls."""
+    return "\n\n".join(
+        (
+            _format_cases(cases, "bytes before gzip", "bytes"),
+            _format_cases(cases, "CPU time of both nodes, μs", "cpu_us"),
+            _format_cases(cases, "round trips", "calls"),
+            FOOTNOTE,
+        )
+    )
+
+
+def _format_cases(cases: list[Json], title: str, key: str) -> str:
+    """Return a table with a column for each size, and a row for each difference and library that has ``key``."""
+    sizes = sorted({case["endpoints"] for case in cases})
+    cells: dict[str, dict[int, float]] = defaultdict(dict)
+    for case in cases:
+        is_unlike = (case["peer"], case["difference"]) == (MONITORS, Difference.HEARTBEATS)
+        if key in case:
+            cells[f"{case['difference']}: {case['peer']}{' †' if is_unlike else ''}"][case["endpoints"]] = case[key]
+    rows = [[name, *(values.get(size, "-") for size in sizes)] for name, values in cells.items()]
+    return format_table([title, *(f"{size:,} members" for size in sizes)], rows)
+
+
+def main() -> None:
+    """Run the benchmark and print the results."""
+    parser = create_parser(__doc__)
+    add = parser.add_argument
+    add("--endpoints", type=parse_numbers, default="10,100,1000,10000", help="cluster sizes (default: %(default)s)")
+    add("--rounds", type=int, default=3, help="turns of each library (default: %(default)s)")
+    add("--without-peers", action="store_true", help="measure only gossiper")
+    options = parser.parse_args()
+    peers = [] if options.without_peers else [CASSANDRA, CHITCHAT, MEMBERLIST]
+    cases = measure(options.endpoints, options.rounds, peers)
+    print_result({"cases": cases}, format_result(cases), as_json=options.json)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,203 @@
+"""Compare the key-value store with etcd, using three local nodes each and the same clients.
+
+Usage: ``python -m benchmarks.kvstore.store [--seconds 9] [--clients 32] [--keys 10000] [--json]``
+
+Both systems use plaintext. A put is acknowledged once a majority has it on disk, and a get is linearizable. The
+measurements alternate so that both see the same machine load. A batch puts 100 random keys, and is a transaction only
+in etcd.
+
+Set ``ETCD`` to the etcd executable if it is not on the PATH (Debian provides it in ``etcd-server``). Without etcd,
+only the store is measured.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import statistics
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from itertools import cycle
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+import grpc
+
+from benchmarks.support.common import (
+    Json,
+    create_parser,
+    format_table,
+    log_progress,
+    print_result,
+    read_cpu_seconds,
+    report_skip,
+)
+from gossiper_tools.kvstore.devcluster.children import reserve_port
+from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster, stop_cluster
+
+NODES: Final = 3
+VALUE_BYTES: Final = 100
+BATCH_ROWS: Final = 100
+ROUNDS: Final = 3
+#: The rows that are encoded before a measurement. The clients share the cores with the servers, so they must be cheap.
+_PREPARED_ROWS: Final = 100_000
+#: The method of each system and operation.
+_METHODS: Final = {
+    ("kvstore", "puts"): "/kvstore.v1.KeyValueService/Write",
+    ("kvstore", "gets"): "/kvstore.v1.KeyValueService/Get",
+    ("kvstore", "batches"): "/kvstore.v1.KeyValueService/Write",
+    ("etcd", "puts"): "/etcdserverpb.KV/Put",
+    ("etcd", "gets"): "/etcdserverpb.KV/Range",
+    ("etcd", "batches"): "/etcdserverpb.KV/Txn",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """A running kvstore or etcd cluster under test."""
+
+    name: str
+    addresses: Sequence[str]
+    """The addresses that clients connect to."""
+    pids: Sequence[int]
+
+
+@contextmanager
+def store_cluster(directory: Path) -> Iterator[Cluster]:
+    """Run a kvstore cluster for the duration of the context."""
+    nodes = [LocalNode(directory / f"node{number}", plaintext=True) for number in range(NODES)]
+    try:
+        start_cluster(nodes)
+        yield Cluster("kvstore", [node.clients for node in nodes], [node.ready["pid"] for node in nodes])
+    finally:
+        stop_cluster(nodes)
+
+
+@contextmanager
+def etcd_cluster(program: str, directory: Path) -> Iterator[Cluster]:
+    """Run an etcd cluster for the duration of the context."""
+    with ExitStack() as reservations:
+        ports = [reservations.enter_context(reserve_port()) for _ in range(2 * NODES)]
+    clients, peers = ([f"127.0.0.1:{port}" for port in port_group] for port_group in (ports[:NODES], ports[NODES:]))
+    members = ",".join(f"n{number}=http://{peer}" for number, peer in enumerate(peers))
+    processes = []
+    for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
+        command = [program, "--name", f"n{number}", "--data-dir", str(directory / f"etcd{number}")]
+        command += ["--initial-cluster", members, "--initial-advertise-peer-urls", f"http://{peer}"]
+        command += ["--listen-peer-urls", f"http://{peer}", "--listen-client-urls", f"http://{client}"]
+        command += ["--advertise-client-urls", f"http://{client}"]
+        processes.append(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
+    try:
+        yield Cluster("etcd", clients, [process.pid for process in processes])
+    finally:
+        for process in processes:
+            process.terminate()
+        for process in processes:
+            process.wait()
+
+
+def _encode_field(number: int, content: bytes) -> bytes:
+    """Encode a length-delimited protobuf field. ``content`` must be shorter than 128 bytes."""
+    return bytes([number << 3 | 2, len(content)]) + content
+
+
+def _encode_request(method: str, keys: Sequence[bytes], value: bytes) -> bytes:
+    """Encode a request. Both systems use field 1 for the key and field 2 for the value."""
+    if method.endswith(("Get", "Range")):
+        return _encode_field(1, keys[0])
+    pairs = [_encode_field(1, key) + _encode_field(2, value) for key in keys]
+    if method.endswith("Write"):
+        return b"".join(_encode_field(1, pair) for pair in pairs)
+    if method.endswith("Txn"):  # Each put is the `request_put` of one `success` operation.
+        return b"".join(_encode_field(2, _encode_field(2, pair)) for pair in pairs)
+    return pairs[0]
+
+
+async def generate_load(cluster: Cluster, operation: str, *, clients: int, key_count: int, seconds: float) -> Json:
+    """Run ``clients`` concurrent clients that each call one node in a loop. Return throughput, latency and CPU time."""
+    channels = [grpc.aio.insecure_channel(address) for address in cluster.addresses]
+    method, rng = _METHODS[cluster.name, operation], Random(1)
+    value, rows_per_request = rng.randbytes(VALUE_BYTES), BATCH_ROWS if operation == "batches" else 1
+    requests = cycle(
+        [
+            _encode_request(method, [b"key%d" % n for n in rng.sample(range(key_count), rows_per_request)], value)
+            for _ in range(_PREPARED_ROWS // rows_per_request)
+        ]
+    )
+    latencies: list[float] = []
+    deadline = 0.0
+
+    async def run_client(number: int) -> None:
+        call: Callable[..., Any] = channels[number % NODES].unary_unary(method)
+        while (start_time := time.monotonic()) < deadline:
+            await call(next(requests), timeout=30, wait_for_ready=True)
+            latencies.append(time.monotonic() - start_time)
+
+    for is_warm_up in (True, False):
+        latencies.clear()
+        start_time, cpu = time.monotonic(), read_cpu_seconds(cluster.pids)
+        deadline = start_time + (0.5 if is_warm_up else seconds)
+        await asyncio.gather(*(run_client(number) for number in range(clients)))
+    elapsed, cpu = time.monotonic() - start_time, read_cpu_seconds(cluster.pids) - cpu
+    for channel in channels:
+        await channel.close()
+    return {
+        "per_second": len(latencies) * rows_per_request / elapsed,
+        "median_ms": statistics.median(latencies) * 1000,
+        "server_cpu_ms": cpu / len(latencies) * 1000,
+    }
+
+
+def measure(clusters: Sequence[Cluster], *, clients: int, key_count: int, seconds: float) -> list[Json]:
+    """Return the median results of several rounds, alternating between the clusters."""
+    results = []
+    for operation, count in ("puts", clients), ("gets", clients), ("puts", 1), ("gets", 1), ("batches", clients):
+        rounds: dict[str, list[Json]] = {cluster.name: [] for cluster in clusters}
+        for _ in range(ROUNDS):
+            for cluster in clusters:
+                log_progress(f"{cluster.name}: {operation} with {count} clients")
+                load = generate_load(cluster, operation, clients=count, key_count=key_count, seconds=seconds / ROUNDS)
+                rounds[cluster.name].append(asyncio.run(load))
+        for name, runs in rounds.items():
+            medians = {key: statistics.median(run[key] for run in runs) for key in runs[0]}
+            results.append({"cluster": name, "what": operation, "clients": count, **medians})
+    return results
+
+
+def main() -> None:
+    """Run the benchmark and print the results."""
+    parser = create_parser(__doc__)
+    parser.add_argument("--seconds", type=float, default=9.0, help="duration of each case (default: %(default)s)")
+    parser.add_argument("--clients", type=int, default=32, help="number of concurrent clients (default: %(default)s)")
+    parser.add_argument("--keys", type=int, default=10_000, help="number of distinct keys (default: %(default)s)")
+    options = parser.parse_args()
+    if options.keys < BATCH_ROWS:
+        parser.error(f"--keys must be at least {BATCH_ROWS}, which is the size of a batch; got {options.keys}")
+    program = os.environ.get("ETCD") or shutil.which("etcd")
+    with tempfile.TemporaryDirectory(prefix="benchmark-") as directory, ExitStack() as stack:
+        clusters = [stack.enter_context(store_cluster(Path(directory)))]
+        if program is None:
+            report_skip("etcd", "it is not installed; install it, or set ETCD to its path")
+        else:
+            clusters.append(stack.enter_context(etcd_cluster(program, Path(directory))))
+        results = measure(clusters, clients=options.clients, key_count=options.keys, seconds=options.seconds)
+    etcd_rates = {(case["what"], case["clients"]): case["per_second"] for case in results if case["cluster"] == "etcd"}
+    for case in results:
+        case["ratio"] = case["per_second"] / etcd_rates[case["what"], case["clients"]] if etcd_rates else "-"
+    columns = {"what": "operation", "clients": "clients", "cluster": "system", "per_second": "rows per second"}
+    columns |= {"ratio": "relative to etcd", "median_ms": "median, ms", "server_cpu_ms": "server CPU per request, ms"}
+    text = format_table(list(columns.values()), [[case[key] for key in columns] for case in results])
+    version = program and subprocess.check_output([program, "--version"], text=True).splitlines()[0].split()[-1]
+    if version:
+        text += f"\n\nThe version of etcd is {version}."
+    print_result({"results": results}, text, as_json=options.json)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Benchmarks of failure detection, and of what a running member costs."""

@@ -1,0 +1,1 @@
+"""Benchmarks of repair, the replicator and the shared map."""

@@ -1,0 +1,1 @@
+"""Clusters, test data and formatting that the benchmarks share."""

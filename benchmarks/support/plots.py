@@ -1,0 +1,119 @@
+"""The plots of the benchmarks. Matplotlib is imported late, because ``make test`` does not install it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from benchmarks.support.common import Json, format_bytes
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+#: For each library, the measured value at each size.
+Series = dict[str, dict[int, float]]
+
+
+def group_by_peer(entries: list[Json], size_key: str, value_key: str) -> Series:
+    """Return the values of ``entries`` by peer and size."""
+    series: Series = {}
+    for entry in entries:
+        series.setdefault(entry["peer"], {})[entry[size_key]] = entry[value_key]
+    return series
+
+
+@contextmanager
+def _open_figure(path: Path, width_inches: float, height_inches: float) -> Iterator[Figure]:
+    import matplotlib as mpl  # noqa: PLC0415 - see the module's docstring
+    from matplotlib.figure import Figure  # noqa: PLC0415
+
+    figure = Figure(figsize=(width_inches, height_inches), layout="constrained")
+    yield figure
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with mpl.rc_context({"svg.fonttype": "none", "svg.hashsalt": "gossiper"}):
+        figure.savefig(path, metadata={"Date": None, "Creator": None})
+
+
+def _draw_lines(axes: Axes, series: Series, *, suffix: str = "", linestyle: str = "-") -> None:
+    for number, (name, values) in enumerate(series.items()):
+        points = sorted((size, value) for size, value in values.items() if size)
+        # The markers are hollow, so that a line does not hide another with the same figures.
+        style = {"color": f"C{number}", "marker": "os^vDx"[number], "fillstyle": "none", "linestyle": linestyle}
+        axes.plot(*zip(*points, strict=True), label=name + suffix, **style)  # type: ignore[arg-type]  # all are strings
+
+
+def _format_axes(axes: Axes, series: Series, title: str, x_label: str, *, is_bytes: bool) -> None:
+    axes.set(title=title, xlabel=x_label, xscale="log", yscale="log" if is_bytes else "linear")
+    sizes = sorted({size for values in series.values() for size in values if size})
+    axes.set_xticks(sizes, [f"{size:,}" for size in sizes])
+    if is_bytes:
+        axes.yaxis.set_major_formatter(lambda value, _: format_bytes(value))
+    else:
+        axes.set_ylim(bottom=0)
+    axes.minorticks_off()
+    axes.grid(color="0.9")
+    axes.spines[["top", "right"]].set_visible(False)
+
+
+def draw_plot(path: Path, series: Series, title: str, x_label: str, *, is_bytes: bool) -> None:
+    """Draw a line for each library. The x axis is logarithmic, and so is a y axis of bytes."""
+    with _open_figure(path, 8, 4) as figure:
+        axes = figure.subplots()
+        _draw_lines(axes, series)
+        _format_axes(axes, series, title, x_label, is_bytes=is_bytes)
+        axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
+
+
+def draw_digests(path: Path, cases: list[Json]) -> None:
+    """Draw the cases of ``benchmarks.gossip.digests``, with one panel for each scenario."""
+    scenarios = {case["scenario"]: case["unit"] for case in cases}
+    row_count = (len(scenarios) + 1) // 2
+    with _open_figure(path, 9, 3 * row_count + 0.9) as figure:
+        for number, (scenario, unit) in enumerate(scenarios.items(), 1):
+            axes = figure.add_subplot(row_count, 2, number, sharey=figure.axes[0] if figure.axes else None)
+            selected = [case for case in cases if case["scenario"] == scenario]
+            series = group_by_peer(selected, "members", "gzip_bytes")
+            _draw_lines(axes, series, suffix=", after gzip")
+            _draw_lines(axes, group_by_peer(selected, "members", "bytes"), suffix=", before gzip", linestyle=":")
+            _format_axes(axes, series, f"{scenario}\n({unit})", "Members", is_bytes=True)
+        title = (
+            "gossiper sends the size after gzip, and Cassandra the size before.\n"
+            "With monitors, the default, heartbeats are streamed to one peer instead of gossiped."
+        )
+        figure.legend(
+            *figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=2, title=title, frameon=False
+        )
+
+
+def draw_detector_quality(path: Path, traces: list[Json]) -> None:
+    """Draw the mistake rate against the detection time, with one panel for each trace of ``detector_quality``."""
+    row_count = (len(traces) + 1) // 2
+    with _open_figure(path, 9, 2.4 * row_count + 0.9) as figure:
+        for number, trace in enumerate(traces, 1):
+            axes = figure.add_subplot(row_count, 2, number)
+            rates = trace["curve"]["mistakes_per_hour"]
+            axes.plot(trace["curve"]["detection_seconds"], rates, color="0.6", label="any fixed timeout")
+            for index, (name, quality) in enumerate(trace["detectors"].items()):
+                # The rivals' markers are larger and hollow, so that equal results remain visible.
+                axes.plot(
+                    quality["detection_seconds"],
+                    quality["mistakes_per_hour"],
+                    "os^D"[index],
+                    color=f"C{index}",
+                    label=name,
+                    markersize=(8, 14, 12, 9)[index],
+                    markeredgewidth=1.5,
+                    fillstyle="none" if index else "full",
+                )
+            top = max(1.0, *rates)
+            axes.set(title=trace["title"], xlim=(0, 21), xticks=range(0, 21, 5), ylim=(-0.12 * top, 1.15 * top))
+            axes.set(xlabel="Detection time, s", ylabel="Mistakes per hour")
+            axes.grid(color="0.9")
+            axes.spines[["top", "right"]].set_visible(False)
+        title = "Lower and further left is better"
+        figure.legend(
+            *figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=3, title=title, frameon=False
+        )
