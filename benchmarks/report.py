@@ -25,7 +25,7 @@ _V = TypeVar("_V", float, tuple[float, float])
 
 
 def collect_idle_cpu(result: Json) -> Series:
-    """Return the CPU time of an idle member, in percent of a core, from the result of ``benchmarks.membership.processes``."""
+    """Return the CPU time of an idle member, in percent of a core, from the result of ``processes``."""
     prefix = "idle_cpu_percent"
     return {
         member["title"]: {

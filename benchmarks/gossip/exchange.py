@@ -2,7 +2,7 @@
 
 Usage: ``python -m benchmarks.gossip.exchange [--endpoints N,...] [--rounds N] [--without-peers] [--json]``
 
-Every library gets the same two nodes (see ``benchmarks/support/states.py``), which exchange messages until they agree. Bytes
+Every library gets the same two nodes (see ``support/states.py``), which exchange messages until they agree. Bytes
 are the size of all those messages, before the compression and the headers of the transport. CPU time covers both
 nodes. For gossiper, that is the first SYN, encoding, validation and all of ``GossipEngine.handle``.
 ``benchmarks/peers/__init__.py`` lists the tools that the other libraries require.

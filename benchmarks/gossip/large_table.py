@@ -6,7 +6,7 @@ One complete member runs in virtual time and joins through the public API. A sin
 all other members: it answers exchanges and probes, streams heartbeats, and starts as many exchanges as the member does.
 Each endpoint has eight values, none of which change.
 
-CPU time is that of the member alone. It includes encoding and decoding, but not gRPC, which ``benchmarks.membership.processes``
+CPU time is that of the member alone. It includes encoding and decoding, but not gRPC, which ``processes``
 covers. The engine's part of it is the time in ``GossipEngine.handle``, which is measured in a second idle period.
 Memory is what the member has allocated after joining, measured with ``tracemalloc`` in a separate run.
 """

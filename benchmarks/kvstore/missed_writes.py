@@ -1,6 +1,7 @@
 """Measure how the cost of ``nodetool repair`` grows with the number of kvstore nodes, after one has missed writes.
 
-Usage: ``python -m benchmarks.kvstore.missed_writes [--nodes N,...] [--rows N] [--writes N,...] [--checkout DIR] [--json]``
+Usage: ``python -m benchmarks.kvstore.missed_writes [--nodes N,...] [--rows N] [--writes N,...]
+[--checkout DIR] [--json]``
 
 Each node is a process, and each row has three copies. One node is down during the writes, and misses those of its own
 partitions. The run fails unless that node has the old values before the repair and the new ones after it. To compare

@@ -1,6 +1,7 @@
 """Compare failure detectors by their mistake rate and detection time on the same heartbeat traces.
 
-Usage: ``python -m benchmarks.membership.detector_quality [--hours H] [--record-seconds S] [--member-minutes M] [--json]``
+Usage: ``python -m benchmarks.membership.detector_quality [--hours H] [--record-seconds S]
+[--member-minutes M] [--json]``
 
 The metrics are those of Chen, Toueg and Aguilera, "On the quality of service of failure detectors" (2002). A mistake is
 a suspicion of a live process. The detection time is the mean time from a crash at a random moment until its suspicion.

@@ -114,7 +114,7 @@ def skip_if_unavailable(peer: Peer) -> Iterator[None]:
         report_skip(peer.title, error)
 
 
-#: Installs kinship for ``python/member.py``. It has no run command, since ``benchmarks.membership.processes`` starts members.
+#: Installs kinship for ``python/member.py``. It has no run command, since ``processes`` starts members.
 PYTHON: Final = Peer(
     "python",
     "kinship 0.4.0",

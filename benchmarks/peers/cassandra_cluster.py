@@ -110,7 +110,7 @@ def run_cassandra() -> Iterator[CassandraCluster]:
 
 
 class CassandraCluster:
-    """The nodes, with the methods of :class:`benchmarks.support.repair_trials.Cluster`. They stop when ``stack`` closes."""
+    """The nodes, with the methods of ``repair_trials.Cluster``. They stop when ``stack`` closes."""
 
     def __init__(self, stack: ExitStack, directory: Path) -> None:
         self._stack = stack

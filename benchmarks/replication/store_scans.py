@@ -1,6 +1,7 @@
 """Count the scans that a Replicator makes under gunicorn: in a repair, while workers are recycled, and at a cold start.
 
-Usage: ``python -m benchmarks.replication.store_scans [--workers N] [--replicas N] [--writes N] [--time-scale X] [--json]``
+Usage: ``python -m benchmarks.replication.store_scans [--workers N] [--replicas N] [--writes N]
+[--time-scale X] [--json]``
 
 A host is a gunicorn master with a SQLite file and a loopback address of its own, which needs Linux. Each count ends
 when nothing has been scanned for 45 s, because a repair that is due starts after 30 s. The writes pause unless most

@@ -166,7 +166,7 @@ class _Clock:
 class ConvergedCluster(ObservedCluster):
     """A cluster of long-running members whose tables are filled in directly.
 
-    Uptimes range from an hour to 30 days, which gives digests their typical size. ``benchmarks.gossip.cold_start`` measures a
+    Uptimes range from an hour to 30 days, which gives digests their typical size. ``cold_start`` measures a
     cluster that starts by itself.
     """
 

@@ -7,7 +7,7 @@ A model decides how far each node's view lags behind. In every second, each memb
 peer, after which both have the newer state of each endpoint. No message is lost, no change is pushed, and the
 occasional calls to seeds are omitted. ``benchmarks.gossip.steady_changes`` measures complete members instead.
 
-``python -m benchmarks.support.states N`` prints a snapshot as JSON. It contains ``cluster_name``, ``as_of_ms`` (the wall
+``python -m benchmarks.support.states N`` prints a snapshot as JSON. It has ``cluster_name``, ``as_of_ms`` (the wall
 clock), and the nodes ``a`` and ``b``, each with an ``endpoint`` and a ``view``. A view lists each endpoint's
 ``generation`` (epoch seconds), ``heartbeat`` (ticks), ``states_version`` and ``values``. Each value has a ``key``, a
 ``version`` (tick * 16 + counter) and a ``value``.

@@ -1,4 +1,4 @@
-"""The WSGI application that ``benchmarks.replication.store_scans`` runs in gunicorn. It replicates the SQLite file ``STORE_PATH``.
+"""The WSGI application that ``store_scans`` runs in gunicorn. It replicates the SQLite file ``STORE_PATH``.
 
 Each start and stop of a worker, and each scan, appends a line to a log beside that file.
 """

@@ -68,6 +68,11 @@ class CoreInterface:
         """Whether this node has stopped participating in gossip."""
         return self._engine.stopped
 
+    @property
+    def has_paused(self) -> bool:
+        """Whether this process has just resumed from a pause in which the peers may have convicted it."""
+        return self._engine.freshness.has_paused
+
     # -- other members -------------------------------------------------------------------------------------------------
 
     def get_member(self, endpoint: str) -> Member | None:

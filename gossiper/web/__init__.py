@@ -46,7 +46,7 @@ from peerkit.http import SECURITY_HEADERS, RequestGuard, WebListener, respond, s
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
-__all__ = ["WebListener", "WebPage"]
+__all__ = ["WebListener", "WebPage", "page"]
 
 #: How long to wait for further events after a change, because events tend to arrive in bursts.
 _BATCH_DELAY_SECONDS: Final = 0.2

@@ -1,4 +1,4 @@
-"""Tests for the exclusive file lock. tests/gossiper/member/test_forks.py covers a child that outlives its parent."""
+"""Tests for the exclusive file lock. The member's test_forks.py covers a child that outlives its parent."""
 
 from __future__ import annotations
 

@@ -31,6 +31,8 @@ _HEAL_TIMEOUT_SECONDS: Final = 90.0
 KEYS: Final = tuple(f"key{number}" for number in range(8))
 #: The number of publish calls in a burst, which exceeds the number of versions in one tick.
 BURST_SIZE: Final = 20
+#: The fraction of seeds with long pauses. Those precede the fault phase, which is too short for several.
+_LONG_PAUSES_FRACTION: Final = 0.2
 
 
 async def inject_faults(world: World, seconds: float, kinds: Mapping[str, Fault] | None = None) -> None:
@@ -56,6 +58,32 @@ async def inject_faults(world: World, seconds: float, kinds: Mapping[str, Fault]
         finished_faults, _ = await asyncio.wait(faults, timeout=_FAULT_DRAIN_SECONDS)
         for fault in finished_faults:
             fault.result()
+
+
+async def inject_long_pauses(world: World) -> None:
+    """In some seeds, pause a member of a healthy cluster repeatedly, for longer than its watcher can learn.
+
+    Raises:
+        Violation: A peer still considers the member down soon after a pause, or the member has taken a role back.
+    """
+    rng = world.create_rng("long pauses")
+    machine = _choose_victim(world, rng)
+    if rng.random() >= _LONG_PAUSES_FRACTION or machine.member is None:
+        return
+    others = [other for other in world.machines if other is not machine]
+    for _ in range(rng.randint(3, 4)):
+        world.counts["long pause"] += 1
+        world.log(f"long pause {machine.endpoint}")
+        machine.pause()
+        await asyncio.sleep(rng.uniform(19.0, 30.0))
+        was_replaced = any(other.is_leading for other in others)
+        machine.resume()
+        await asyncio.sleep(rng.uniform(7.0, 15.0))
+        for other in others:
+            if other.member is not None and not other.member.is_alive(machine.endpoint):
+                raise Violation("down_after_pause", f"{other.endpoint} still considers {machine.endpoint} down")
+        if was_replaced and machine.is_leading:
+            raise Violation("role_taken_back", f"{machine.endpoint} has displaced a healthy leader")
 
 
 def _choose_victim(world: World, rng: Random) -> Machine:

@@ -15,7 +15,7 @@ from typing import Final
 from gossiper.core.model.messages import Liveness
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 from gossiper.testing import VirtualClock
-from tests.simulation.faults import heal, inject_faults
+from tests.simulation.faults import heal, inject_faults, inject_long_pauses
 from tests.simulation.tenures import ROLE, LeaderMachine
 from tests.simulation.violation import Violation
 from tests.simulation.world import World
@@ -55,6 +55,7 @@ async def run_leadership_phases(world: World) -> None:
         else:
             await _check_join(world)
             await _check_handover(world)
+            await inject_long_pauses(world)
             await inject_faults(world, world.options.seconds)
             _correct_clocks(world)
             await _replace_nodes_from_the_future(world)

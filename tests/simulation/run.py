@@ -19,7 +19,7 @@ import xxhash
 from gossiper.testing import run as run_virtual
 from gossiper.testing.virtual_loop import get_running_virtual_loop
 from tests.simulation.convergence import choose_core, wait_for_convergence
-from tests.simulation.faults import heal, inject_faults
+from tests.simulation.faults import heal, inject_faults, inject_long_pauses
 from tests.simulation.jobs.scenarios import run_job_phases
 from tests.simulation.leadership import run_leadership_phases
 from tests.simulation.observer import observe_engines
@@ -148,6 +148,7 @@ async def _run_state_phases(world: World) -> None:
     # Members that have just started get longer timeouts, which would hide the ordinary ones.
     get_running_virtual_loop().stall(_SUSPENDED_SECONDS)
     await asyncio.sleep(_RECONNECT_SECONDS)
+    await inject_long_pauses(world)
     await inject_faults(world, world.options.seconds)
     core = choose_core(world, world.create_rng("core"))
     await heal(world, core)

@@ -51,7 +51,8 @@ class ArrivalWindow:
     not regular, and count only if they are passed to :meth:`report_silence`.
 
     Attributes:
-        recurring_pause_seconds: The second longest pause within the last ``size`` intervals, or 0.
+        recurring_pause_seconds: The second longest pause in the ``size`` intervals up to the latest one. It is 0 once
+            the latest is ``size`` intervals old.
     """
 
     __slots__ = (
@@ -92,9 +93,11 @@ class ArrivalWindow:
     def report_silence(self, seconds: float, now: float) -> None:
         """Record that a silence has ended at the monotonic time ``now``, and forget the pauses that are too old."""
         interval_seconds = self._first_interval_seconds
+        recent_pauses = [pause for pause in self._pauses if now - pause[0] < self._size * interval_seconds]
         if self._interval_seconds_max < seconds <= (PAUSE_INTERVALS_MAX + _RECOVERY_INTERVALS) * interval_seconds:
-            self._pauses.append((now, min(seconds, PAUSE_INTERVALS_MAX * interval_seconds)))
-        self._pauses = [pause for pause in self._pauses if now - pause[0] < self._size * interval_seconds]
+            self._pauses = [*recent_pauses, (now, min(seconds, PAUSE_INTERVALS_MAX * interval_seconds))]
+        elif not recent_pauses:  # If pauses expired one by one, the slack for rare ones would end just before the next.
+            self._pauses = []
         lengths = sorted(length for _, length in self._pauses)
         self.recurring_pause_seconds = lengths[-2] if len(lengths) > 1 else 0.0
 

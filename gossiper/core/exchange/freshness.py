@@ -53,6 +53,11 @@ class Freshness:
         if late_seconds > to_wait_seconds(LONG_PAUSE_INTERVALS, self._interval_seconds):
             self._outdated_until = self._recovering_until
 
+    @property
+    def has_paused(self) -> bool:
+        """Whether such a pause has ended within the last few intervals."""
+        return self._state.now.monotonic < self._recovering_until
+
     def request_exchanges(self) -> None:
         """Have the engine exchange digests after this event, when everything has been published."""
         self._needs_exchanges = True

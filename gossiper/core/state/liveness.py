@@ -7,8 +7,9 @@ It runs from ``TRANSITIONS``. Monitors and gossiped heartbeats are two sources o
    The highest verdict wins. An admission takes effect immediately. A conviction from elsewhere does not mark a live
    member down until ``detection.monitors`` has accepted it.
 3. A generation that has announced its end never becomes alive again.
-4. A member that is convicted repeatedly must keep replying for longer and longer before it is readmitted,
-   unless the layer above has waived that probation, or its watcher now expects such silences.
+4. A member that is convicted repeatedly must keep replying for longer and longer before it is readmitted. This
+   *probation* is for flaky links. It does not apply if the member reports that its process has paused, if its watcher
+   now expects such silences, or if the layer above has waived it.
 5. Events are emitted after the change.
 
 Sources: Cassandra's ``Gossiper.markAlive`` and ``convict``, and the incarnation numbers of SWIM (Das et al., 2002).

@@ -59,6 +59,41 @@ async def test_loss_of_large_packets_is_reported(cluster: Members, caplog: pytes
     assert count_warnings(caplog, f"{a.endpoint} replies to probes") == 1
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("size", "seconds", "gap_seconds"), [(2, 6, 54.3), (5, 6, 54.3), (5, 3, 11.3), (5, 20, 20.3), (12, 8, 20.3)]
+)
+@cluster_of(0)
+async def test_stalls_of_a_link_are_not_blamed_on_its_settings(
+    cluster: Members, caplog: pytest.LogCaptureFixture, *, size: int, seconds: int, gap_seconds: float
+) -> None:
+    *_, member = [await cluster.start_node() for _ in range(size)]
+    for number in range(12):
+        await asyncio.sleep(gap_seconds)
+        cluster.network.hang(member.endpoint)
+        for node in cluster.nodes[-2:]:  # Changes cause the rarer kinds of requests.
+            await node.publish({"count": str(number)})
+        await asyncio.sleep(seconds)
+        cluster.network.resume(member.endpoint)
+    assert (count_warnings(caplog, "MTU"), count_warnings(caplog, "`advertise`")) == (0, 0)
+
+
+@pytest.mark.slow
+@cluster_of(12)
+async def test_member_that_gets_no_large_packet_is_reported_in_a_larger_cluster(
+    cluster: Members, caplog: pytest.LogCaptureFixture
+) -> None:
+    publisher, *_, member = cluster.nodes
+
+    def drop_large_packets(crossing: Crossing) -> Fault | None:
+        is_on_link = member.endpoint in {crossing.origin, crossing.destination}
+        return Fault(FaultKind.DROP) if is_on_link and len(crossing.data) > 1_400 else None
+
+    cluster.network.faults = drop_large_packets
+    await publisher.publish({f"key{number}": "v" * 900 for number in range(3)})
+    await cluster.wait_until(lambda: count_warnings(caplog, "MTU") > 0, timeout_seconds=300)
+
+
 @pytest.mark.parametrize(("days", "lines"), [(10, 1), (0.5, 0)])
 @cluster_of(0)
 async def test_clock_set_back_after_start_is_reported(

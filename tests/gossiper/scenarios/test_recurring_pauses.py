@@ -217,6 +217,57 @@ async def test_gossiped_heartbeats_learn_nothing(cluster: Members) -> None:
     assert [(report.slack_seconds, report.observer) for report in reports] == [(0, cluster.nodes[0].endpoint)] * 2
 
 
+@pytest.mark.slow
+@cluster_of(3)
+async def test_pauses_that_are_ten_minutes_apart_are_learned(cluster: Members) -> None:
+    member = cluster.nodes[2]
+    for _ in range(4):
+        await stall(cluster, member, 8)
+        await asyncio.sleep(580)
+    assert count_convictions(cluster, member) == 2
+
+
+# -- pauses that are too long to learn ---------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [2, 3, 4, 12])
+@cluster_of(0)
+async def test_member_is_up_after_each_long_pause_and_leaves_the_role_to_its_successor(
+    cluster: Members, size: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    member, *others = [await cluster.start_node() for _ in range(size)]
+    for candidate in member, *others[:2]:
+        await candidate.publish({"role": "cron"})
+        await asyncio.sleep(5)
+    leaders = [others[0].leader("cron")]
+    for _ in range(5):
+        cluster.pause(member)
+        await asyncio.sleep(20)
+        cluster.resume(member)
+        await cluster.wait_for_view(member, "alive", within_seconds=3)
+        await asyncio.sleep(20)
+        leaders.append(others[0].leader("cron"))
+    assert (count_convictions(cluster, member), "firewalls" in caplog.text) == (5, False)
+    assert [leader and leader.endpoint == member.endpoint for leader in leaders] == [True] + [False] * 5
+    assert len({leader.token for leader in leaders if leader}) == 2
+
+
+@pytest.mark.slow
+@cluster_of(3)
+async def test_brief_pause_does_not_excuse_a_flaky_link(cluster: Members) -> None:
+    member = cluster.nodes[2]
+    await stall(cluster, member, 20)
+    await stall(cluster, member, 20, 20, kind="link")
+    cluster.network.hang(member.endpoint)
+    await asyncio.sleep(20)
+    cluster.pause(member)
+    await asyncio.sleep(1.8)
+    cluster.resume(member)
+    cluster.network.resume(member.endpoint)
+    await cluster.assert_view_stays(member, "down", seconds=25)
+
+
 # -- what an operator sees ---------------------------------------------------------------------------------------------
 
 
@@ -270,11 +321,11 @@ async def test_timeout_at_a_conviction_includes_the_extension_for_a_slow_member(
 @cluster_of(6)
 async def test_every_node_shows_the_values_of_a_conviction(cluster: Members) -> None:
     *others, member = cluster.nodes
-    await stall(cluster, member, 8)
+    await stall(cluster, member, 8, kind="link")
     watcher = find_watcher(cluster, member)
-    cluster.pause(member)
+    cluster.network.hang(member.endpoint)
     await asyncio.sleep(14)
-    cluster.resume(member)
+    cluster.network.resume(member.endpoint)
     await asyncio.sleep(4)  # The member is on probation, and its watcher has learned from this second pause.
     reports = [(await collect_reports(node))[member.endpoint] for node in others]
     for report in reports:

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import Final
 
-from tests.simulation.faults import FAULTS, heal, inject_faults
+from tests.simulation.faults import FAULTS, heal, inject_faults, inject_long_pauses
 from tests.simulation.jobs.machine import JobMachine
 from tests.simulation.jobs.oracle import RETRY_SECONDS, ROLE, Runs
 from tests.simulation.jobs.plan import LONG_SECONDS, Failure, Family
@@ -361,6 +361,7 @@ async def _lose_most_hosts(world: World, runs: Runs, rng: Random) -> None:
 
 async def _mix_faults(world: World, runs: Runs, _rng: Random) -> None:
     """Inject faults of all kinds. The job must recover when they are healed."""
+    await inject_long_pauses(world)
     await inject_faults(world, world.options.seconds)
     await heal(world, world.machines)
     # A fault that was waiting for a node to start would otherwise stop that node after the recovery.

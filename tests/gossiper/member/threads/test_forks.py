@@ -32,7 +32,7 @@ def run(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_children_of_every_kind_do_their_work() -> None:
-    result = run(str(Path(__file__).parents[2] / "support" / "forking_app.py"), "10")
+    result = run(str(Path(__file__).parents[3] / "support" / "forking_app.py"), "10")
     kinds = ("run_process", "run_pool", "run_program", "exit_normally")
     assert json.loads(result.stdout) == {f"{kind} 0": 10 for kind in kinds}
 
