@@ -24,7 +24,7 @@ from antientropy.repair.metrics import MAP_TEXTS
 from gossiper import AsyncGossiper, Gossiper, NotRunningError
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
-from peerkit.rpc.admission import require_ready
+from peerkit.rpc.admission import as_fallback
 from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, run_to_completion
 
 if TYPE_CHECKING:
@@ -176,7 +176,7 @@ class _MapBase(Mapping[str, Any]):
         from antientropy.v1.admin_pb2_grpc import add_MapAdminServiceServicer_to_server  # noqa: PLC0415
 
         admin = MapAdmin(lambda name: _replicators.get((self._gossiper_id, name)))
-        add_MapAdminServiceServicer_to_server(admin, require_ready(server))
+        add_MapAdminServiceServicer_to_server(admin, as_fallback(server))
 
     def _collect_samples(self) -> Iterator[Sample]:
         if self._replicator is not None:

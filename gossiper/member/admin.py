@@ -32,7 +32,7 @@ from gossiper.member.protocol.reports import LeaveReport, compute_evidence_ages,
 from gossiper.seeds import ReloadResult
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from peerkit.logs import get_logger
-from peerkit.rpc.admission import require_admin, require_ready
+from peerkit.rpc.admission import as_fallback, require_admin
 from peerkit.rpc.channels import fill_message
 from peerkit.tasks import shield_quietly
 
@@ -329,7 +329,7 @@ def add_default_service(node: GossiperBase[Awaitable[object]], server: grpc.aio.
 
     It runs on the protocol's event loop, so that it responds while the application's loop is blocked.
     """
-    admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(GossipAdmin(node), require_ready(server))
+    admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(GossipAdmin(node), as_fallback(server))
 
 
 def get_resident_memory_bytes() -> int:

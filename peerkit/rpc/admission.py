@@ -36,7 +36,7 @@ RING_ADMIN: Final = "kvstore.v1.RingAdminService"
 #: names, so that operators gain no access to an application's service with a similar name.
 _ADMIN_SERVICES: Final = frozenset({GOSSIP_ADMIN, REPAIR_ADMIN, MAP_ADMIN, RING_ADMIN})
 _ADMIN_ROLES: Final = (NODE, OPERATOR)
-#: The maximum number of cached handlers. A lazy service accepts any method name, so a caller could fill the memory.
+#: The maximum number of cached handlers. An application's service may accept any method name, and so fill the memory.
 _METHOD_CACHE_SIZE: Final = 256
 #: The maximum number of callers' certificates to cache.
 _CERTIFICATE_CACHE_SIZE: Final = 4_096
@@ -167,11 +167,13 @@ def require_admin(server: grpc.aio.Server, tls: Tls | None) -> grpc.aio.Server:
     return require_tls(server, tls, _ADMIN_ROLES)
 
 
-def require_ready(server: grpc.aio.Server, is_ready: Callable[[], bool] = lambda: True) -> grpc.aio.Server:
-    """Return a proxy for ``server`` whose services fail with UNAVAILABLE while ``is_ready`` returns False.
+def as_fallback(server: grpc.aio.Server) -> grpc.aio.Server:
+    """Return a proxy for ``server`` whose services do not replace an earlier one of the same name."""
+    return cast("grpc.aio.Server", _GuardedServer(server, lambda handler: handler))
 
-    A service that is added through any proxy of this module does not replace an earlier one of the same name.
-    """
+
+def require_ready(server: grpc.aio.Server, is_ready: Callable[[], bool]) -> grpc.aio.Server:
+    """Return a proxy for ``server`` whose services fail with UNAVAILABLE while ``is_ready`` returns False."""
 
     def wrap(handler: _Behavior) -> _Behavior:
         async def call(request: Any, context: Any) -> Any:

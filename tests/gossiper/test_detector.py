@@ -111,7 +111,9 @@ def test_invalid_settings_are_rejected(name: str, value: float) -> None:
         pytest.param([18, 18], 21.28, id="the longest pauses"),
         pytest.param([18.1, 18.1, 8], 4.28, id="outages"),
         pytest.param([8, *[1] * 500, 8, *[1] * 491], 11.28, id="both in the window"),
-        pytest.param([8, *[1] * 500, 8, *[1] * 492], 4.28, id="the first has left the window"),
+        pytest.param([8, *[1] * 500, 8, *[1] * 999], 11.28, id="the latest is in the window"),
+        pytest.param([8, *[1] * 500, 8, *[1] * 1000], 4.28, id="the latest has left the window"),
+        pytest.param([8, *[1] * 992, 8], 4.28, id="a window apart"),
     ],
 )
 def test_recurring_pause_is_expected(gaps: list[float], timeout_seconds: float) -> None:

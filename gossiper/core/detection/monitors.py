@@ -280,7 +280,8 @@ class Monitors(FailureDetection):
     def _handle_reply(self, member: Member, reply: EchoReply | Heartbeat) -> list[Effect]:
         self._state.apply_heartbeat(member, reply.heartbeat, member.endpoint)
         effects = self._report_reached(member)
-        if reply.has_paused:  # Its link is not to blame, and a probation might never end between two pauses.
+        # The link is not to blame for this conviction, and a probation might never end between two pauses.
+        if reply.has_paused and not member.is_alive:
             self._state.peers.forgive_convictions(member)
         self._state.peers.record_probe_reply(member, reply.health_score)
         return effects

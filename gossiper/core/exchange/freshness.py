@@ -55,7 +55,7 @@ class Freshness:
 
     @property
     def has_paused(self) -> bool:
-        """Whether such a pause has ended within the last few intervals."""
+        """Whether this process has just resumed from a pause in which the peers may have convicted it."""
         return self._state.now.monotonic < self._recovering_until
 
     def request_exchanges(self) -> None:

@@ -121,8 +121,8 @@ class State(IntEnum):
     NEW = auto()
     JOINING = auto()
     """The port is open, and the engine accepts events."""
-    JOINED = auto()
-    """The cluster knows of this member, or has had the time to learn of it."""
+    INTRODUCED = auto()
+    """It has joined, and the cluster knows of it or has had the time to learn of it."""
     ENDED = auto()
     """It has left, was drained or has announced its shutdown. It still answers operators and calls."""
     STOPPED = auto()
@@ -190,7 +190,7 @@ class ProtocolRunner:
         self.health = Health(self.execute, lambda: self.has_joined)
         self._engine: GossipEngine | None = None
         self.has_joined = False
-        """Whether this member has joined or founded a cluster. It stays True after a stop."""
+        """Whether this member has joined or founded a cluster. It is no ``State``, because it outlasts a stop."""
         self._main_task: asyncio.Task[None] | None = None
         self._stop_requested = asyncio.Event()
         self._losses: list[str] = []
@@ -249,7 +249,7 @@ class ProtocolRunner:
 
         def is_decided() -> bool:
             # The application may stop the member through which this one joined as soon as this call returns.
-            return main_task.done() or self.state >= State.JOINED or self.engine.search.is_rejected
+            return main_task.done() or self.state >= State.INTRODUCED or self.engine.search.is_rejected
 
         try:
             await self.progress.wait(lambda: self.running or main_task.done())
@@ -281,7 +281,7 @@ class ProtocolRunner:
         def has_failed() -> bool:
             return search.is_rejected or (search.is_overdue and clock() >= deadline)
 
-        await self.progress.wait(lambda: self.state >= State.JOINED or has_failed())
+        await self.progress.wait(lambda: self.state >= State.INTRODUCED or has_failed())
         await self._raise_if_stopped()
         self.check_gossiping()
         if not self.has_joined:
@@ -413,7 +413,7 @@ class ProtocolRunner:
                 self.health.publish()
             self._handle(replace(request, gone_states=select_gone_states(saved_states)))
         self.progress.record()
-        asyncio.get_running_loop().call_later(config.exchange_timeout_seconds, self._advance, State.JOINED)
+        asyncio.get_running_loop().call_later(config.exchange_timeout_seconds, self._advance, State.INTRODUCED)
         if engine.catch_up.is_introduced:
             logger.info("alone endpoint=%s: reached no other member", endpoint)
         logger.info("started endpoint=%s generation=%d host_id=%s", endpoint, engine.generation, identity.host_id)
@@ -652,7 +652,7 @@ class ProtocolRunner:
                 self.progress.record()
             self.progress.notify()
         elif self.state is State.JOINING and engine.catch_up.is_introduced and engine.lifecycle.is_reachable:
-            self._advance(State.JOINED)
+            self._advance(State.INTRODUCED)
         return reply
 
     def _apply_effect(self, effect: NodeEffect) -> None:

@@ -14,16 +14,16 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig, UserEvent
-from gossiper.admin import (
+from gossiper.core.model.messages import Liveness, Opinion
+from gossiper.core.state.hosts import expand_host_id
+from gossiper.explain.explanation import Explanation, HistoryEntry, ObserverHealth, ProbeResult, SuspicionLevel
+from gossiper.member.admin import (
     _LIVENESS_TO_PROTO,
     DRAINED_MESSAGE,
     LEFT_CLUSTER_MESSAGE,
     GossipAdmin,
     get_resident_memory_bytes,
 )
-from gossiper.core.model.messages import Liveness, Opinion
-from gossiper.core.state.hosts import expand_host_id
-from gossiper.explain.explanation import Explanation, HistoryEntry, ObserverHealth, ProbeResult, SuspicionLevel
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import run
 from gossiper.v1 import admin_pb2 as pb

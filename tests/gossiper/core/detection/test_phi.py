@@ -147,5 +147,5 @@ def test_only_the_normal_model_gives_slack_for_pauses(model: ArrivalModel, slack
     assert detector.slack_seconds == slack_seconds
     assert detector.timeout_seconds == pytest.approx(regular_seconds + slack_seconds)
     assert detector.phi(detector.timeout_seconds) == pytest.approx(8.0)
-    detector.window.report_silence(0.25, 350.0)
+    detector.window.report_silence(0.25, 450.0)
     assert detector.timeout_seconds == regular_seconds

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import ExitStack
 from itertools import permutations
 from unittest.mock import Mock
@@ -32,7 +33,7 @@ def test_member_serves_only_when_every_source_has_cleared_its_reason(order: tupl
         preparation.enter_context(member.withhold_readiness("copying"))
         member.report_progress(within_seconds=0.1)
         member.set_health(serving=False, reason="database")
-        remedies = {  # These are in the order of precedence.
+        remedies: dict[str, Callable[[], None]] = {  # These are in the order of precedence.
             "standby": member.start,
             "copying": preparation.close,
             "unresponsive": lambda: member.report_progress(within_seconds=3600),
