@@ -59,7 +59,8 @@ with Gossiper("shop") as node:
 1.0
 ```
 
-An application can also mount `gossiper.web.WebPage`, which serves both the status page and `/metrics`.
+An application can also mount `gossiper.web.WebPage`, which serves both the status page and `/metrics`. Without a
+web server of its own, it can start one with `gossiper.web.WebListener(WebPage(node), "127.0.0.1:7300")`.
 
 ## Dashboard and alerts
 

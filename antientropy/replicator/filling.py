@@ -10,7 +10,7 @@ Each member gossips a :class:`~antientropy.replicator.replicas.Mark`. A *copy* i
 3. In any other case, a store gives up after a few sources, so that a broken peer cannot keep it out of service.
 4. A copy counts only if its source has not restarted meanwhile, because the source may have lost its rows.
 5. A copy may skip single rows. An outage of the local database also skips rows, so ``merge`` must accept another row
-   afterward, and a second copy must do no better.
+   afterward, and a second copy must do no better. The same limit holds for rows that ``merge`` drops silently.
 6. The oldest worker of a store copies, and the others adopt its state. If any of them has found no rows, it had none.
    The peers remember that for a worker that starts after all others have ended.
 7. Workers merge no push until they know whether their store had rows, or each could take the other's for old ones.
@@ -280,19 +280,21 @@ class Filler:
                     await asyncio.sleep(_POLL_SECONDS_MIN)
         store, previous_count = self._service.scanned_stores[self._keyspace], math.inf
         while True:  # The number of rejected rows falls with each pass.
-            count_before = store.rejection_count
+            rejected_before, absent_before = store.rejection_count, store.absence_count
             updates = self._service.repair(self._keyspace, RepairOptions(peers=tuple(endpoints)))
             try:
                 result = await finish_repair(updates, report_progress)
             except RepairError as error:
                 return str(error)
+            count_max = max(min(_REJECTED_ROWS_MAX, store.row_count), _REJECTED_SHARE_MAX * store.row_count)
+            if store.absence_count - absent_before > count_max:
+                return "scan() lacks many of the rows that merge() has accepted"
             if result.state is RepairState.COMPLETED:
                 return ""
             has_only_skipped_rows = all(isinstance(fault, RowFault) for fault in result.faults)
             if result.state is not RepairState.PARTIAL or not has_only_skipped_rows:
                 return result.message
-            rejected_count = store.rejection_count - count_before
-            count_max = max(min(_REJECTED_ROWS_MAX, store.row_count), _REJECTED_SHARE_MAX * store.row_count)
+            rejected_count = store.rejection_count - rejected_before
             if rejected_count and (rejected_count > count_max or not await self._application.is_merge_working()):
                 return result.message
             if rejected_count >= previous_count:

@@ -150,6 +150,21 @@ def test_only_single_rows_may_be_rejected(row_count: int, rejected_count: int, i
         assert (new.is_ready(), len(new.rows)) == (is_ready, len(a.rows) - rejected_count)
 
 
+@pytest.mark.parametrize(
+    ("absent_count", "has_expired", "is_ready"), [(5, False, True), (40, False, False), (40, True, True)]
+)
+def test_many_absent_rows_fail_a_copy(absent_count: int, has_expired: bool, is_ready: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new, absent = await start_filled(cluster, 1), Store({}, HOUR), number_rows(absent_count)
+        new.merge = lambda rows: new.store_rows(row for row in rows if row[0] not in absent)
+        await add_worker(cluster, new)
+        if has_expired:
+            a.rows = dict(new.rows)
+        await asyncio.sleep(20)
+        assert new.is_ready() == is_ready
+
+
 def test_conflict_does_not_prevent_readiness() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
