@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 if TYPE_CHECKING:
     from prometheus_client import Metric
+    from prometheus_client.registry import Collector
 
 Labels: TypeAlias = tuple[tuple[str, str], ...]
 """The labels of a series, as (name, value) pairs sorted by name."""
@@ -50,6 +51,7 @@ class Metrics:
         self._counters: dict[int, dict[tuple[str, Labels], float]] = {}
         """The counts of each thread. A shared lock would let a stalled thread of the application stop the protocol."""
         self._sources: list[Callable[[], Iterable[Sample]]] = []
+        self._collectors: list[Collector] = []
 
     def increment(self, name: str, amount: float = 1, **labels: str) -> None:
         """Add to a counter.
@@ -114,6 +116,14 @@ class Metrics:
 
         return remove
 
+    def add_collector(self, collector: Collector) -> None:
+        """Let :meth:`collect` also export a metric of ``prometheus_client``, such as a histogram.
+
+        Args:
+            collector: The metric, which should have been created with ``registry=None``.
+        """
+        self._collectors.append(collector)
+
     def samples(self) -> Iterator[Sample]:
         """Iterate over all series, including those from registered sources.
 
@@ -161,6 +171,8 @@ class Metrics:
             if not family.samples:
                 family.add_sample(name, {}, 0)
             yield family
+        for collector in self._collectors:
+            yield from collector.collect()
 
 
 def _escape_label_value(value: str) -> str:

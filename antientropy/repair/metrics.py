@@ -25,6 +25,12 @@ TEXTS: Final = MappingProxyType(
         "antientropy_strategies_total{keyspace,strategy}": "Searches for differences, by strategy.",
         "antientropy_missed_pushes_total{keyspace}": "Times that a `Replicator` could not push rows to a store, which "
         "then gets them by a retry or a repair.",
+        "antientropy_replicator_unrepaired_seconds{keyspace}": "The time since the start of the last complete repair "
+        "of a `Replicator`, or since this member's start if there was none.",
+        "antientropy_replicator_repair_failing{keyspace}": "1 if the last repair of all stores has failed or was "
+        "partial, whichever member ran it, otherwise 0.",
+        "antientropy_replicator_pending_rows{keyspace}": "Rows that this member has pushed, and that the store which "
+        "is furthest behind has yet to merge.",
         "antientropy_throttled_bytes_total": "Bytes that passed through the repair_bytes_per_second throttle.",
         "antientropy_throttle_wait_seconds_total": "Time that repairs spent waiting for the throttle, in seconds.",
         "antientropy_scrub_rows_read_total{keyspace}": "Rows read and verified by the scrub.",

@@ -46,6 +46,7 @@ from antientropy.replicator.triggers import RepairTriggers, finish_repair
 from antientropy.stores.application import ApplicationStore, MergeFunction, ScanFunction, is_async
 from gossiper import AsyncGossiper, Gossiper, LifecycleError
 from peerkit.logs import get_logger
+from peerkit.metrics import Sample
 
 logger = get_logger(__name__)
 
@@ -220,12 +221,14 @@ class _ReplicatorBase(Generic[G]):
                     filler.close()
                     await triggers.run()
 
+        remove_gauges = service.metrics.add_source(partial(_collect_gauges, keyspace, shared, sender))
         member.handler(build_handler_name(keyspace, "describe"))(describe)
         member.handler(build_handler_name(keyspace, "push"))(receiver)
         task = asyncio.create_task(_log_errors(replicate, member), name=f"replicator {keyspace}")
         try:
             yield
         finally:
+            remove_gauges()
             member.remove_handler(build_handler_name(keyspace, "push"))
             await asyncio.gather(sender.stop(), application.stop(member.config.shutdown_grace_seconds))
             member.remove_handler(build_handler_name(keyspace, "describe"))
@@ -235,6 +238,15 @@ class _ReplicatorBase(Generic[G]):
             filler.close()
             if shared.status.is_requested:  # The others must learn of a miss, because this member cannot repair it.
                 await shared.publish()
+
+
+def _collect_gauges(keyspace: str, shared: SharedStatus, sender: PushSender) -> list[Sample]:
+    labels = (("keyspace", keyspace),)  # A label for each store would add series with every rollout.
+    return [
+        Sample("antientropy_replicator_unrepaired_seconds", shared.measure_unrepaired_seconds(), labels),
+        Sample("antientropy_replicator_repair_failing", float(shared.is_failing), labels),
+        Sample("antientropy_replicator_pending_rows", sender.count_pending_rows(), labels),
+    ]
 
 
 async def _log_errors(work: Callable[[], Awaitable[None]], member: AsyncGossiper) -> None:

@@ -73,6 +73,10 @@ class RowQueue:
         self._has_overflowed = False
         self._lock = threading.RLock()  # A signal handler may push while its thread holds the lock.
 
+    def __len__(self) -> int:
+        """Return the number of entries."""
+        return len(self._entries)
+
     def add(self, entries: Iterable[Entry]) -> None:
         """Append those of ``entries`` that fit."""
         with self._lock:
@@ -331,6 +335,10 @@ class PushSender:
         deadline.reschedule(self._loop.time() + _REPLY_SECONDS)
 
     # --- reporting ---
+
+    def count_pending_rows(self) -> int:
+        """Return the number of rows that wait for the store which is furthest behind. Any thread may call this."""
+        return len(self._written) + max(map(len, self._outbox.queues.copy().values()), default=0)
 
     def _record_failure(self, target: _Target, problem: str) -> None:
         target.failure_count += 1

@@ -58,6 +58,7 @@ class SharedStatus:
         self.status = RepairStatus()
         self._attempted_at = self._clock()
         """When the last attempt started or ended, on the event loop's clock. Other hosts' clocks may be wrong."""
+        self._started_at = self.get_time()
         self._requested_at = 0
         """The time of this member's last request, until it learns of a new attempt."""
         self._repair_count = 0
@@ -129,9 +130,21 @@ class SharedStatus:
     @property
     def is_repairing(self) -> bool:
         """Whether this member, or another that is up, is coordinating a repair of any kind."""
-        peers = [view for view in self._up_views.values() if view.endpoint != self.member.endpoint]
+        peers = [view for view in self._up_views.copy().values() if view.endpoint != self.member.endpoint]
         values = (view.metadata.get(self._key, "") for view in peers)
         return self._repair_count > 0 or any(value.startswith(_REPAIRING_MARK) for value in values)
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the last repair of all rows and stores did not complete. Any thread may read this."""
+        attempt, _, completion, failed_at = self.status
+        if not attempt.has_ended and self.is_repairing:  # A retry must not reset an alert.
+            return failed_at > completion.started_at
+        return attempt.started_at > completion.started_at
+
+    def measure_unrepaired_seconds(self) -> float:
+        """Return the age of the last complete repair, or that of this member if it knows of none."""
+        return max(0, self.get_time() - (self.status.completion.started_at or self._started_at)) / 1000
 
     @contextmanager
     def announce_repair(self) -> Iterator[None]:

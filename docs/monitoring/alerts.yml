@@ -51,8 +51,35 @@ groups:
         annotations:
           summary: "The job {{ $labels.role }} is overdue by {{ $value | humanizeDuration }}"
           description: "Run nodetool jobs to see its leader and its last outcome, and then read that leader's log. If you have deleted the job, silence this alert for three days."
+  - name: replicator
+    rules:
+      - alert: ReplicasStayApart
+        # The second part covers members whose automatic repairs are off.
+        expr: |
+          max by (keyspace) (antientropy_replicator_repair_failing) > 0
+          or sum by (keyspace) (increase(antientropy_missed_pushes_total[3m])) > 0
+        # A repair that a rollout has interrupted is repeated within minutes.
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The stores of the keyspace {{ $labels.keyspace }} cannot be kept equal"
+          description: "Run nodetool repair, which names the store or the rows that fail. If a crashed store will not return, run nodetool removenode."
   - name: sharding
     rules:
+      - alert: QuorumIsLost
+        expr: max(kvstore_partitions_unavailable) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} partitions have no quorum, so their requests fail"
+          description: "Run nodetool status, and start or reconnect the nodes that it shows as down."
+      - alert: PartitionsLackACopy
+        expr: max(kvstore_partitions_underreplicated) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} partitions have fewer live copies than the replication factor"
+          description: "Run nodetool status. Start or remove the nodes that are down, or follow the handoff with nodetool netstats."
       - alert: HandoffIsBlocked
         expr: kvstore_handoff_blocked > 0
         for: 10m
@@ -69,6 +96,16 @@ groups:
           description: "Restore a store that has them, or accept the loss with nodetool recreate."
   - name: kvstore
     rules:
+      - alert: RequestsFail
+        # A node that is stopping sends its clients to another. A client may also end a scan on purpose.
+        expr: |
+          sum by (operation) (rate(kvstore_request_errors_total{operation!="scan", reason!~"invalid_request|stopping"}[2m]))
+          > 0.05 * sum by (operation) (rate(kvstore_request_seconds_count[2m]))
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: "More than 5% of the {{ $labels.operation }} requests fail"
+          description: "The label reason of kvstore_request_errors_total has the cause. Run nodetool status."
       - alert: RepairIsLate
         expr: antientropy_ranges_stalled > 0
         for: 1h

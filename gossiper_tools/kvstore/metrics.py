@@ -8,6 +8,13 @@ from typing import Final
 #: The help text of each metric, keyed by the metric name followed by any label names in braces.
 TEXTS: Final = MappingProxyType(
     {
+        "kvstore_request_seconds{operation}": "A histogram of the duration of client requests, including failed ones. "
+        "Its `_count` gives their rate. operation is get, write or scan.",
+        "kvstore_request_errors_total{operation,reason}": "Client requests that failed. reason is the code of the "
+        "error, or cancelled if the client gave up first.",
+        "kvstore_partitions_unavailable{keyspace}": "Partitions of the cluster whose live replicas are not a quorum.",
+        "kvstore_partitions_underreplicated{keyspace}": "Partitions of the cluster that have fewer live and complete "
+        "copies than the replication factor.",
         "kvstore_partitions_owned{keyspace}": "Partitions that this node owns.",
         "kvstore_partitions_incoming{keyspace}": "Owned partitions that are not complete on this node yet.",
         "kvstore_partitions_outgoing{keyspace}": "Partitions that this node holds but no longer owns.",

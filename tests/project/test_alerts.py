@@ -15,7 +15,7 @@ RULES_PATH = Path(__file__).resolve().parents[2] / "docs" / "monitoring" / "aler
 #: One sample a minute for two hours, which is longer than any rule waits.
 ZERO, ONE, RISING = "0x120", "1x120", "0+1x120"
 ALIVE, DOWN = 'gossiper_members{liveness="alive"}', 'gossiper_members{liveness="down"}'
-HEALTHY_SERIES = {ALIVE: "3x120", DOWN: ZERO}
+HEALTHY_SERIES = {ALIVE: "3x120", DOWN: ZERO, "kvstore_request_seconds_count": "0+100x120"}
 #: The alert, and the values of one series on a healthy node and on a node for which the alert must fire.
 CASES = [
     ("MemberDown", DOWN, ZERO, ONE),
@@ -27,6 +27,10 @@ CASES = [
     ("GossiperJobOverdue", 'gossiper_job_overdue_seconds{role="report"}', "70x120", "0+60x120"),
     ("HandoffIsBlocked", "kvstore_handoff_blocked", ZERO, ONE),
     ("PartitionsAreLost", "kvstore_partitions_lost", ZERO, ONE),
+    ("QuorumIsLost", "kvstore_partitions_unavailable", ZERO, ONE),
+    ("PartitionsLackACopy", "kvstore_partitions_underreplicated", ZERO, ONE),
+    ("RequestsFail", "kvstore_request_errors_total", "0+4x120", "0+6x120"),
+    ("ReplicasStayApart", "antientropy_missed_pushes_total", ONE, RISING),
     ("RepairIsLate", "antientropy_ranges_stalled", ZERO, ONE),
     ("DiskWritesFail", "kvstore_commit_failures_total", ONE, RISING),
 ]

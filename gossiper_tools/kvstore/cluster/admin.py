@@ -336,7 +336,7 @@ def _describe_repair(repair: RepairInfo) -> dict[str, object]:
 def build_ring_overview(node: AdministeredNode, blocker: str) -> dict[str, object]:
     """Return JSON-compatible data about the partitions of each member, and ``blocker``, for the status page."""
     roster, handoff = node.roster, node.status()
-    members = []
+    members, live_members = [], set(filter(node.is_member_alive, roster.members))
     for member in _list_members(roster):
         description = _describe_member(node, member)
         members.append(
@@ -354,6 +354,7 @@ def build_ring_overview(node: AdministeredNode, blocker: str) -> dict[str, objec
         "replication_factor": roster.replication_factor,
         "members": members,
         "lost": roster.find_lost_partitions(),
+        "unavailable": [number for number, view in enumerate(roster.views) if not view.is_available(live_members)],
         "blocker": node.failure or blocker,
         "rows_streamed": handoff.rows_streamed,
         "rows_dropped": handoff.rows_dropped,
@@ -420,7 +421,7 @@ def _describe_partition(node: AdministeredNode, partition: int, lost: Collection
         token_range=repair_pb.TokenRange(first=token_range.first, last=token_range.last),
         replicas=replicas,
         lost=partition in lost,
-        has_quorum=view.is_read_quorum(live_members) and view.is_write_quorum(live_members),
+        has_quorum=view.is_available(live_members),
     )
 
 

@@ -117,7 +117,12 @@ class Reporter:
             self._health_reason = reason
 
     def _set_gauges(self, status: HandoffStatus) -> None:
+        views, live_members = self._ring.roster.views, self._ring.find_live_members()
         gauges = {
+            "kvstore_partitions_unavailable": sum(not view.is_available(live_members) for view in views),
+            "kvstore_partitions_underreplicated": sum(
+                len(view.complete & live_members) < view.factor for view in views
+            ),
             "kvstore_partitions_owned": status.owned,
             "kvstore_partitions_incoming": status.incoming,
             "kvstore_partitions_outgoing": status.outgoing,

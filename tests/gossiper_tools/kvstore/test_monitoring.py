@@ -48,8 +48,9 @@ def fetch(url: str) -> str:
 async def test_every_series_in_the_dashboard_and_alerts_has_a_value(tmp_path: Path) -> None:
     panels = list(find_expressions(json.loads((MONITORING_DIRECTORY / "dashboard.json").read_text())))
     groups = yaml.safe_load((MONITORING_DIRECTORY / "alerts.yml").read_text())["groups"]
-    # kvstore has no jobs.
-    rules = list(find_expressions([group for group in groups if group["name"] != "jobs"]))
+    # kvstore has no jobs and no replicator.
+    panels = [panel for panel in panels if "_replicator_" not in panel]
+    rules = list(find_expressions([group for group in groups if group["name"] not in {"jobs", "replicator"}]))
     ephemeral_ports = dict.fromkeys(("listen", "listen_clients"), "127.0.0.1:0")
     settings: dict[str, Any] = {
         **ephemeral_ports,
@@ -75,7 +76,7 @@ async def test_every_series_in_the_dashboard_and_alerts_has_a_value(tmp_path: Pa
                     text = await asyncio.to_thread(fetch, f"http://{pages[0]}/metrics")
                     families = list(text_string_to_metric_families(text))
                     samples = {sample.name for family in families for sample in family.samples}
-            assert all(family.documentation and family.type in {"counter", "gauge"} for family in families)
+            assert all(family.documentation and family.type in {"counter", "gauge", "histogram"} for family in families)
             if shutil.which("prometheus") is None:
                 write_task.cancel()
                 pytest.skip("all series exist; install prometheus to also evaluate the queries")

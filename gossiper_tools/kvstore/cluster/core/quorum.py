@@ -97,6 +97,10 @@ class View:
         has_majority = len(self.complete.intersection(host_ids)) >= count_majority(self.read_factor)
         return has_majority and len(self.complete.difference(host_ids)) <= self.missing_max
 
+    def is_available(self, host_ids: Collection[str]) -> bool:
+        """Return True if ``host_ids`` can serve both reads and writes."""
+        return self.is_read_quorum(host_ids) and self.is_write_quorum(host_ids)
+
     def can_lose(self, host_id: str) -> bool:
         """Return True if the other complete members have each acknowledged row, whichever of them missed it."""
         return len(self.complete - {host_id}) > self.read_factor - count_majority(self.read_factor)
