@@ -48,7 +48,7 @@ class TokenRange:
         >>> lower_half.contains(42)
         True
         >>> print(lower_half)
-        0000000000000000-7fffffffffffffff
+        0x0000000000000000-0x7fffffffffffffff
     """
 
     first: int
@@ -108,8 +108,8 @@ class TokenRange:
         return TokenRange(first, last) if first <= last else None
 
     def __str__(self) -> str:
-        """Format the range in hexadecimal, as nodetool prints it."""
-        return f"{self.first:016x}-{self.last:016x}"
+        """Format the range in hexadecimal, as nodetool prints and accepts its tokens."""
+        return f"0x{self.first:016x}-0x{self.last:016x}"
 
 
 @dataclass(frozen=True)

@@ -166,7 +166,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         Returns:
             The running repairs, oldest first.
         """
-        repairs = sorted(await self._list_repairs(), key=lambda repair: repair.started_at)
+        repairs = sorted(_omit_parts(await self._list_repairs()), key=lambda repair: repair.started_at)
         return pb.ListRepairsResponse(now=self._clock(), repairs=_encode_repairs(repairs))
 
     async def ListHistory(  # noqa: N802 - the name is defined by the gRPC service
@@ -187,7 +187,8 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         async with _abort_on_error(context):
             if request.limit > HISTORY_REPAIRS_MAX:
                 raise RepairRequestError(f"limit must be at most {HISTORY_REPAIRS_MAX}, got {request.limit}")
-            repairs = await self._service.history(request.limit or HISTORY_LIMIT_DEFAULT)
+            repairs = _omit_parts(await self._service.history(), await self._list_repairs())
+            repairs = repairs[: request.limit or HISTORY_LIMIT_DEFAULT]
             return pb.ListHistoryResponse(now=self._clock(), repairs=_encode_repairs(repairs))
 
     async def CancelRepairs(  # noqa: N802 - the name is defined by the gRPC service
@@ -210,7 +211,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
             if request.all == bool(request.repair_id):
                 raise RepairRequestError("specify exactly one of repair_id and all")
             active_repairs = await self._list_repairs()
-            targets = active_repairs if request.all else [_find_repair(request.repair_id, active_repairs)]
+            targets = _omit_parts(active_repairs) if request.all else [_find_repair(request.repair_id, active_repairs)]
             for repair in targets:
                 # A repair that finishes while another is being cancelled must not keep the rest running.
                 with suppress(RepairRequestError):
@@ -354,6 +355,12 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         return self._service.keyspaces[0]
 
 
+def _omit_parts(repairs: Sequence[RepairInfo], other_repairs: Sequence[RepairInfo] = ()) -> list[RepairInfo]:
+    """Return ``repairs`` without the parts whose parent is on this node too, because their rows would count twice."""
+    local_ids = {repair.repair_id for repair in (*repairs, *other_repairs)}
+    return [repair for repair in repairs if repair.parent_id not in local_ids]
+
+
 def _find_repair(prefix: str, repairs: list[RepairInfo]) -> RepairInfo:
     """Return the only repair whose ID starts with ``prefix``."""
     if not 0 < len(prefix) <= REPAIR_ID_LENGTH_MAX or not prefix.isascii() or not prefix.isprintable():
@@ -397,6 +404,8 @@ def _parse_options(request: pb.RepairRequest) -> RepairOptions:
     mode = _MODES_BY_NUMBER.get(request.mode)
     if mode is None:
         raise RepairRequestError(f"repair mode {request.mode} is not supported by this release")
+    if len(request.parent_id) > REPAIR_ID_LENGTH_MAX or not request.parent_id.isprintable():
+        raise RepairRequestError(f"invalid parent ID: expected at most {REPAIR_ID_LENGTH_MAX} printable characters")
     return RepairOptions(
         token_ranges=tuple(TokenRange(token_range.first, token_range.last) for token_range in request.token_ranges),
         primary_only=request.primary_only,
@@ -406,6 +415,8 @@ def _parse_options(request: pb.RepairRequest) -> RepairOptions:
         full=request.full,
         force=request.force,
         trace=request.trace,
+        further_keys=request.further_keys,
+        parent_id=request.parent_id,
     )
 
 

@@ -129,7 +129,7 @@ class RepairHistory:
 
     def _load_entry(self, entry: dict[str, Any]) -> None:
         if "session" in entry:
-            self._repairs.append(_parse_repair(entry["session"]))
+            self._repairs.append(replace(_parse_repair(entry["session"]), parent_id=entry.get("parent_id", "")))
             return
         fields = entry["repaired"]
         fields |= {"token_range": TokenRange(**fields["token_range"]), "replicas": tuple(fields["replicas"])}
@@ -190,7 +190,9 @@ def _format_line(entry: dict[str, Any]) -> str:
 def _format_repair(repair: RepairInfo) -> str:
     # The file format calls a repair a "session". Renaming the keys would make existing histories unreadable.
     fields = asdict(repair)
-    return _format_line({"session": {"session_id": fields.pop("repair_id"), **fields}})
+    parent_id = fields.pop("parent_id")  # 0.1.0 drops a line whose session has an unknown key.
+    entry = {"session": {"session_id": fields.pop("repair_id"), **fields}}
+    return _format_line(entry | {"parent_id": parent_id} if parent_id else entry)
 
 
 def _format_range(keyspace: str, entry: RepairedRange) -> str:

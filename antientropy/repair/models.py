@@ -27,6 +27,8 @@ class RepairOptions:
         force: Skip replicas that are down and still report the repair as completed (``--force``). A forced repair
             never counts as a repair of all replicas.
         trace: Report every request with its size and duration.
+        further_keys: Let a preview list up to 10,000 keys or 1 MiB, in addition to the first ten of each direction.
+        parent_id: The ID of the repair of which this one is a part. The history shows it.
 
     Example:
         >>> from antientropy import RepairMode, RepairOptions
@@ -43,6 +45,8 @@ class RepairOptions:
     full: bool = False
     force: bool = False
     trace: bool = False
+    further_keys: bool = False
+    parent_id: str = ""
 
     @property
     def is_restricted(self) -> bool:
@@ -120,6 +124,7 @@ class FlowPreview:
         row_bytes: The total size of their keys and values.
         tombstones: The number of tombstones among the rows.
         first_keys: The keys of the first few rows, in token order.
+        further_keys: More keys, if ``RepairOptions.further_keys`` is set. A node of 0.1.0 lists only a few.
     """
 
     source: str
@@ -128,6 +133,7 @@ class FlowPreview:
     row_bytes: int
     tombstones: int
     first_keys: tuple[bytes, ...]
+    further_keys: tuple[bytes, ...] = field(default=(), repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +178,7 @@ class RepairUpdate:
         selected_ratio: The fraction of all tokens to which the result applies. Only the last update has it.
         store_count: The number of stores that a ``Replicator`` has compared, including the coordinator's. Only the
             last update has it.
+        compared_endpoints: The nodes that were compared, including the coordinator. Only the last update has them.
     """
 
     repair_id: str
@@ -188,6 +195,7 @@ class RepairUpdate:
     notes: tuple[str, ...] = ()
     selected_ratio: float | None = None
     store_count: int | None = None
+    compared_endpoints: tuple[str, ...] = ()
 
     @property
     def is_last(self) -> bool:
@@ -215,6 +223,7 @@ class RepairInfo:
         mode: The mode of the repair.
         restricted: True if some replicas were not selected or ``RepairOptions.is_restricted`` is true. A restricted
             repair does not count as a repair of all replicas.
+        parent_id: The ID of the repair of which this one is a part, or an empty string.
     """
 
     repair_id: str
@@ -231,6 +240,7 @@ class RepairInfo:
     detail: str = ""
     mode: RepairMode = RepairMode.REPAIR
     restricted: bool = False
+    parent_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -213,6 +213,8 @@ class RepairRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
     HELD_ONLY_FIELD_NUMBER: _builtins.int
+    FURTHER_KEYS_FIELD_NUMBER: _builtins.int
+    PARENT_ID_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. It may be empty if the node has only one."""
     primary_only: _builtins.bool
@@ -226,6 +228,10 @@ class RepairRequest(_message.Message):
     """Send an update for every request to a replica."""
     held_only: _builtins.bool
     """Do not delegate the ranges that this node does not hold. `primary_only` and a pull imply this."""
+    further_keys: _builtins.bool
+    """Let a preview fill `FlowPreview.further_keys`."""
+    parent_id: _builtins.str
+    """The ID of the repair of which this one is a part, if any."""
     @_builtins.property
     def token_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenRange]:
         """Disjoint ranges in ascending order. If empty, all ranges are repaired that this node holds or can delegate."""
@@ -251,10 +257,12 @@ class RepairRequest(_message.Message):
         force: _builtins.bool = ...,
         trace: _builtins.bool = ...,
         held_only: _builtins.bool = ...,
+        further_keys: _builtins.bool = ...,
+        parent_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["datacenters", b"datacenters", "force", b"force", "full", b"full", "held_only", b"held_only", "keyspace", b"keyspace", "mode", b"mode", "peers", b"peers", "primary_only", b"primary_only", "token_ranges", b"token_ranges", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["datacenters", b"datacenters", "force", b"force", "full", b"full", "further_keys", b"further_keys", "held_only", b"held_only", "keyspace", b"keyspace", "mode", b"mode", "parent_id", b"parent_id", "peers", b"peers", "primary_only", b"primary_only", "token_ranges", b"token_ranges", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -299,6 +307,7 @@ class RepairUpdate(_message.Message):
     NOTES_FIELD_NUMBER: _builtins.int
     SELECTED_RATIO_FIELD_NUMBER: _builtins.int
     STORE_COUNT_FIELD_NUMBER: _builtins.int
+    COMPARED_ENDPOINTS_FIELD_NUMBER: _builtins.int
     repair_id: _builtins.str
     keyspace: _builtins.str
     message: _builtins.str
@@ -340,6 +349,10 @@ class RepairUpdate(_message.Message):
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Human-readable limitations of the result that are not faults."""
 
+    @_builtins.property
+    def compared_endpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that were compared, including the coordinators. It is empty if a coordinator runs 0.1.0."""
+
     def __init__(
         self,
         *,
@@ -358,10 +371,11 @@ class RepairUpdate(_message.Message):
         notes: _abc.Iterable[_builtins.str] | None = ...,
         selected_ratio: _builtins.float | None = ...,
         store_count: _builtins.int | None = ...,
+        compared_endpoints: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_selected_ratio", b"_selected_ratio", "_store_count", b"_store_count", "selected_ratio", b"selected_ratio", "statistics", b"statistics", "store_count", b"store_count"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_selected_ratio", b"_selected_ratio", "_store_count", b"_store_count", "faults", b"faults", "keyspace", b"keyspace", "message", b"message", "notes", b"notes", "previews", b"previews", "progress", b"progress", "repair_id", b"repair_id", "rows_to_move", b"rows_to_move", "selected_ratio", b"selected_ratio", "skipped", b"skipped", "state", b"state", "statistics", b"statistics", "store_count", b"store_count", "trace", b"trace", "unheld_ranges", b"unheld_ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_selected_ratio", b"_selected_ratio", "_store_count", b"_store_count", "compared_endpoints", b"compared_endpoints", "faults", b"faults", "keyspace", b"keyspace", "message", b"message", "notes", b"notes", "previews", b"previews", "progress", b"progress", "repair_id", b"repair_id", "rows_to_move", b"rows_to_move", "selected_ratio", b"selected_ratio", "skipped", b"skipped", "state", b"state", "statistics", b"statistics", "store_count", b"store_count", "trace", b"trace", "unheld_ranges", b"unheld_ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__selected_ratio: _TypeAlias = _typing.Literal["selected_ratio"]  # noqa: Y015
     _WhichOneofArgType__selected_ratio: _TypeAlias = _typing.Literal["_selected_ratio", b"_selected_ratio"]  # noqa: Y015
@@ -502,6 +516,7 @@ class FlowPreview(_message.Message):
     ROW_BYTES_FIELD_NUMBER: _builtins.int
     TOMBSTONES_FIELD_NUMBER: _builtins.int
     FIRST_KEYS_FIELD_NUMBER: _builtins.int
+    FURTHER_KEYS_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     target: _builtins.str
     rows: _builtins.int
@@ -512,6 +527,10 @@ class FlowPreview(_message.Message):
     def first_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The keys of the first few rows, in token order."""
 
+    @_builtins.property
+    def further_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """More keys, if the request has asked for them. All flows together have at most 10,000, with at most 1 MiB."""
+
     def __init__(
         self,
         *,
@@ -521,10 +540,11 @@ class FlowPreview(_message.Message):
         row_bytes: _builtins.int = ...,
         tombstones: _builtins.int = ...,
         first_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        further_keys: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_keys", b"first_keys", "row_bytes", b"row_bytes", "rows", b"rows", "source", b"source", "target", b"target", "tombstones", b"tombstones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_keys", b"first_keys", "further_keys", b"further_keys", "row_bytes", b"row_bytes", "rows", b"rows", "source", b"source", "target", b"target", "tombstones", b"tombstones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -548,6 +568,7 @@ class RepairInfo(_message.Message):
     DETAIL_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
     RESTRICTED_FIELD_NUMBER: _builtins.int
+    PARENT_ID_FIELD_NUMBER: _builtins.int
     repair_id: _builtins.str
     keyspace: _builtins.str
     state: Global___RepairState.ValueType
@@ -564,6 +585,8 @@ class RepairInfo(_message.Message):
     """Whether this does not count as a repair of all replicas, because it skipped some on purpose or was a preview or a
     pull.
     """
+    parent_id: _builtins.str
+    """The ID of the repair of which this one is a part, if any."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -587,10 +610,11 @@ class RepairInfo(_message.Message):
         detail: _builtins.str = ...,
         mode: Global___RepairMode.ValueType = ...,
         restricted: _builtins.bool = ...,
+        parent_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_at", b"_ended_at", "ended_at", b"ended_at", "statistics", b"statistics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_at", b"_ended_at", "coordinator", b"coordinator", "detail", b"detail", "ended_at", b"ended_at", "keyspace", b"keyspace", "mode", b"mode", "progress", b"progress", "repair_id", b"repair_id", "replicas", b"replicas", "restricted", b"restricted", "started_at", b"started_at", "state", b"state", "statistics", b"statistics", "token_ranges", b"token_ranges", "updated_at", b"updated_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_at", b"_ended_at", "coordinator", b"coordinator", "detail", b"detail", "ended_at", b"ended_at", "keyspace", b"keyspace", "mode", b"mode", "parent_id", b"parent_id", "progress", b"progress", "repair_id", b"repair_id", "replicas", b"replicas", "restricted", b"restricted", "started_at", b"started_at", "state", b"state", "statistics", b"statistics", "token_ranges", b"token_ranges", "updated_at", b"updated_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ended_at: _TypeAlias = _typing.Literal["ended_at"]  # noqa: Y015
     _WhichOneofArgType__ended_at: _TypeAlias = _typing.Literal["_ended_at", b"_ended_at"]  # noqa: Y015

@@ -918,18 +918,22 @@ class MeasureRequest(_message.Message):
 
     SESSION_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    FURTHER_KEYS_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     tokens: _builtins.bytes
     """The tokens of the rows, 8 bytes each, in strictly ascending order."""
+    further_keys: _builtins.bool
+    """Whether the response should have `further_keys`. 0.1.0 ignores this."""
     def __init__(
         self,
         *,
         session: _builtins.int = ...,
         tokens: _builtins.bytes = ...,
+        further_keys: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["further_keys", b"further_keys", "session", b"session", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -944,6 +948,7 @@ class MeasureResponse(_message.Message):
     TOMBSTONES_FIELD_NUMBER: _builtins.int
     FIRST_KEYS_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
+    FURTHER_KEYS_FIELD_NUMBER: _builtins.int
     rows: _builtins.int
     row_bytes: _builtins.int
     """The total size of the keys and values."""
@@ -956,6 +961,10 @@ class MeasureResponse(_message.Message):
     def skipped(self) -> Global___SkippedRows:
         """The rows that could not be sent. They are not included in the totals."""
 
+    @_builtins.property
+    def further_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The keys that follow `first_keys`: at most 10,000, with at most 1 MiB."""
+
     def __init__(
         self,
         *,
@@ -964,10 +973,11 @@ class MeasureResponse(_message.Message):
         tombstones: _builtins.int = ...,
         first_keys: _abc.Iterable[_builtins.bytes] | None = ...,
         skipped: Global___SkippedRows | None = ...,
+        further_keys: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["skipped", b"skipped"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_keys", b"first_keys", "row_bytes", b"row_bytes", "rows", b"rows", "skipped", b"skipped", "tombstones", b"tombstones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_keys", b"first_keys", "further_keys", b"further_keys", "row_bytes", b"row_bytes", "rows", b"rows", "skipped", b"skipped", "tombstones", b"tombstones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

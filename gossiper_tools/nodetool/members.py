@@ -23,6 +23,8 @@ _STATE_LABELS: Final = {
 _DEPARTED_STATUSES: Final = frozenset({"LEFT", "removed"})
 #: The gossip key that every sharded node publishes from its first message on.
 _ROSTER_DIGEST_KEY: Final = "kvstore.roster"
+#: The gossip key that a sharded node sets to 0 once it has opened its store, and found that it lacks no rows.
+_JOINING_KEY: Final = "kvstore.joining"
 #: The prefix of the gossip keys by which a member serves a store of its application. A value is ``keyspace,store``.
 _REPLICA_KEY_PREFIX: Final = "REPLICA_"
 
@@ -109,6 +111,11 @@ class Member:
     def serving(self) -> bool:
         """Whether the member can serve requests, which is assumed after BOOT unless it reports otherwise."""
         return self.status != "BOOT" and self.values.get("HEALTH", "serving").partition(",")[0] == "serving"
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether this is a sharded node that is joining, or has just restarted and not reported its health yet."""
+        return self.state[1] == "joining" or (self.ring_member is not None and self.values.get(_JOINING_KEY) != "0")
 
     @property
     def health_reason(self) -> str | None:

@@ -99,6 +99,7 @@ def connect(options: Options, *, keyspace: str | None = None, must_be_unique: bo
 
     Raises:
         NodetoolError: The credentials are invalid, or ``--cluster`` does not lead to a suitable member.
+        UnreachableError: A call in the block could not reach the node.
     """
     from gossiper_tools.nodetool.connection import NodeClient  # noqa: PLC0415 - importing gRPC would slow down `--help`
     from gossiper_tools.nodetool.discovery import find_member_port  # noqa: PLC0415
@@ -116,7 +117,13 @@ def connect(options: Options, *, keyspace: str | None = None, must_be_unique: bo
     with node:
         if cluster is not None:
             node.query("GetClusterView")  # This rejects a member of another cluster before the command acts on it.
-        yield node
+        try:
+            yield node
+        except UnreachableError as error:
+            if options.host or port or not error.message.startswith("cannot reach"):
+                raise
+            hint = "for a member that has only a cluster name, use --cluster NAME"
+            raise UnreachableError(f"{error.message} ({hint})") from None
 
 
 def _parse_host(text: str) -> str:

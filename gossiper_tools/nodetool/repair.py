@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import click
+from xxhash import xxh3_64_intdigest
 
 from gossiper_tools.nodetool.errors import (
     ExitStatus,
@@ -109,10 +111,10 @@ def _build_usage_error(message: str) -> click.UsageError:
 
 
 def format_streamed_rows(update: RepairUpdate) -> str:
-    """Format the number of rows streamed so far, together with the total if it is known."""
+    """Format the number of streamed rows and the total. That is marked, because later comparisons add to it."""
     streamed_count = update.statistics.rows_moved
     if update.rows_to_move > streamed_count:
-        return f"{streamed_count:,} of {update.rows_to_move:,} rows"
+        return f"{streamed_count:,} of {update.rows_to_move:,}+ rows"
     return format_count(streamed_count, "row")
 
 
@@ -192,23 +194,39 @@ def _describe_outcome(last_update: RepairUpdate | None) -> str:
 
 
 class _UpdateWriter:
-    """Shows the updates of a repair. Only the first message gets its own line, unless ``verbose`` is set."""
+    """Shows the updates of a repair. Only its start and its waits get their own lines, unless ``verbose`` is set."""
 
     def __init__(self, display: ProgressDisplay, *, verbose: bool) -> None:
         self._display = display
         self._is_verbose = verbose
         self._last_message = ""
+        self._has_started = False
 
     def __call__(self, update: RepairUpdate) -> None:
         state, percent = get_state_name(update), format_percent(update.progress)
         # The summary replaces the final message.
         message = "" if state in FINAL_STATES else to_single_line(update.message)
         if message and message != self._last_message:
-            if self._is_verbose or not self._last_message:
+            is_wait = message.startswith("Waiting")
+            # A long wait reports its counters every few seconds, which the progress line shows.
+            is_new_wait = is_wait and not self._last_message.startswith("Waiting")
+            if self._is_verbose or is_new_wait or not self._has_started:
                 self._display.write(message if percent == "0%" else f"{message} (progress: {percent})")
             self._last_message = message
+            self._has_started |= not is_wait
         amounts = f"{format_streamed_rows(update)} streamed, {_format_transferred_bytes(update)}"
         self._display.update(state, update.progress, amounts, "" if self._is_verbose else self._last_message)
+
+
+def _find_key_range(node: NodeClient, keyspace: str, key: str) -> tuple[int, int]:
+    """Return the range that has only the token of ``key``."""
+    key_bytes = os.fsencode(key)
+    # Only the store of a Replicator has no root. Its keys start with a byte for their type.
+    if node.describe_ring(keyspace) is None and not node.call_repair("DescribeReplica", keyspace=keyspace).root_digest:
+        click.echo("nodetool: assuming a text key; --key cannot select a key of the type bytes or int", err=True)
+        key_bytes = b"s" + key_bytes
+    token = xxh3_64_intdigest(key_bytes)
+    return token, token
 
 
 def _fetch_local_datacenter(node: NodeClient) -> str:
@@ -221,6 +239,7 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
 @node_command(
     "nodetool repair",
     "nodetool repair --preview                # show what would be streamed",
+    "nodetool repair --preview --key user:42  # compare the copies of one key",
     "nodetool repair --validate --exit-code   # exit with 3 if replicas differ",
     "nodetool repair -pr                      # only this node's primary ranges",
     "nodetool repair kv -hosts 10.0.0.2 -hosts 10.0.0.3:7000",
@@ -235,6 +254,7 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     is_flag=True,
     help="Repair only this node's primary ranges.",
 )
+@click.option("--key", metavar="KEY", help="Repair only this key.")
 @click.option("-st", "--start-token", type=parse_token, metavar="TOKEN", help="First token of the range, inclusive.")
 @click.option("-et", "--end-token", type=parse_token, metavar="TOKEN", help="Last token of the range, inclusive.")
 @click.option(
@@ -266,7 +286,7 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     is_flag=True,
     help="Go on without replicas that are down, and exit with 0 instead of 4.",
 )
-@click.option("-v", "--verbose", is_flag=True, help="Show the steps of the repair, and all faults and ranges.")
+@click.option("-v", "--verbose", is_flag=True, help="Show all steps, counters, faults and keys.")
 @click.option("-tr", "--trace", is_flag=True, help="Like -v, with the size and duration of every request.")
 @click.option("--exit-code", is_flag=True, help="Exit with 3 if a preview or validation finds differences.")
 @click.option(
@@ -283,6 +303,7 @@ def repair(
     *,
     keyspace: str,
     primary_only: bool,
+    key: str | None,
     start_token: int | None,
     end_token: int | None,
     hosts: tuple[str, ...],
@@ -304,15 +325,17 @@ def repair(
     part is selected, the summary states its share. Ctrl-C cancels the repair on all nodes, but rows that were already
     streamed are kept, so the next repair only handles the rest. The exit status is 4 if the repair was only partially
     successful. The summary lists what was skipped.
-    """
+    """  # noqa: DOC501 - This docstring is the --help text.
     mode = select_mode(preview=preview, validate=validate, pull=pull, exit_code=exit_code)
     check_replica_options(primary_only=primary_only, hosts=hosts, datacenters=datacenters, local=local)
     token_range = build_token_range(start_token, end_token)
+    if key is not None and (token_range or primary_only or not key):
+        raise _build_usage_error("--key must not be empty, and cannot be combined with -st, -et or -pr")
     with connect(options, keyspace=keyspace, must_be_unique=pull or primary_only) as node:
         updates = node.start_repair(
             repair_timeout_seconds,
             keyspace=keyspace,
-            token_range=token_range,
+            token_range=token_range if key is None else _find_key_range(node, keyspace, key),
             primary_only=primary_only,
             peers=hosts,
             datacenters=(_fetch_local_datacenter(node),) if local else datacenters,
@@ -320,6 +343,7 @@ def repair(
             full=full,
             force=force,
             trace=trace,
+            further_keys=preview and (verbose or trace or options.json),
         )
         update = follow_repair(node, updates, options, verbose=verbose or trace)
     report_outcome(update, mode, options, exit_code=exit_code, verbose=verbose or trace)

@@ -17,6 +17,7 @@ from gossiper_tools.nodetool.repair_report import (
     format_schedule,
     format_short_id,
     format_throttle,
+    repair_info_to_json,
     schedule_to_json,
 )
 from gossiper_tools.progress import format_percent
@@ -64,7 +65,7 @@ def repair_admin(ctx: click.Context) -> None:
 
 
 def _show_repairs(options: Options, repairs: Sequence[RepairInfo], now: float) -> None:
-    options.show({"repairs": [message_to_dict(repair) for repair in repairs]}, format_repairs(repairs, now))
+    options.show({"repairs": list(map(repair_info_to_json, repairs))}, format_repairs(repairs, now))
 
 
 @node_command(

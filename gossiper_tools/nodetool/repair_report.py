@@ -31,7 +31,6 @@ if TYPE_CHECKING:
         FlowPreview,
         RangeSummary,
         RepairInfo,
-        RepairStatistics,
         RepairUpdate,
         Schedule,
         ScheduledRange,
@@ -83,9 +82,9 @@ def schedule_to_json(schedule: Schedule) -> dict[str, Any]:
 
 #: The maximum number of ranges that are shown without ``--verbose``.
 SHOWN_RANGES_MAX: Final = 24
-#: The terminal width below which tokens are abbreviated to their first two hexadecimal digits.
+#: The terminal width below which a range that is one partition is shown by its number.
 _FULL_TOKENS_COLUMNS_MIN: Final = 100
-_SHORT_TOKEN_SHIFT_BITS: Final = 56
+_TOKENS_PER_PARTITION: Final = 2**56
 _SHORT_COLUMN_TITLES: Final = {
     "last repaired": "repaired",
     "rows differed": "differed",
@@ -120,19 +119,21 @@ def format_due_time(due_at: float, now: float) -> str:
 
 
 def format_range(token_range: TokenRange) -> str:
-    """Format a token range as ``0000000000000000-00ffffffffffffff``, or as ``00..-00..`` on a narrow terminal."""
+    """Format a range as two tokens that ``-st`` and ``-et`` accept. A token is never abbreviated."""
     first, last = token_range.first, token_range.last
     if (first, last) == (0, TOKEN_MAX):
         return "all tokens"
-    if (get_terminal_width(sys.stdout) or _FULL_TOKENS_COLUMNS_MIN) < _FULL_TOKENS_COLUMNS_MIN:
-        return f"{first >> _SHORT_TOKEN_SHIFT_BITS:02x}..-{last >> _SHORT_TOKEN_SHIFT_BITS:02x}.."
-    return f"{first:016x}-{last:016x}"
+    is_partition = first % _TOKENS_PER_PARTITION == 0 and last - first + 1 == _TOKENS_PER_PARTITION
+    if is_partition and (get_terminal_width(sys.stdout) or _FULL_TOKENS_COLUMNS_MIN) < _FULL_TOKENS_COLUMNS_MIN:
+        return f"partition {first // _TOKENS_PER_PARTITION}"
+    return f"0x{first:016x}-0x{last:016x}"
 
 
 def format_fitted_table(rows: Sequence[Sequence[str]]) -> list[str]:
-    """Format a table, dropping columns from the right until it fits the terminal."""
+    """Format a table, dropping columns from the right until it fits the terminal. The state is dropped last."""
+    optional = sorted(rows[0][:0:-1], key=lambda title: title == "state")
     return format_table(
-        rows, get_terminal_width(sys.stdout), short_titles=_SHORT_COLUMN_TITLES, optional_columns=rows[0][:0:-1]
+        rows, get_terminal_width(sys.stdout), short_titles=_SHORT_COLUMN_TITLES, optional_columns=optional
     )
 
 
@@ -150,7 +151,7 @@ def format_repairs(repairs: Sequence[RepairInfo], now: float) -> str:
             format_short_id(repair),
             escape_unprintable(repair.keyspace),
             _format_state(repair),
-            format_percent(repair.progress),
+            format_percent(repair.progress) if _has_progress(repair) else "-",
             format_age(repair.started_at, now),
             format_duration(repair.statistics.elapsed_seconds),
             f"{repair.statistics.rows_differing:,}",
@@ -166,8 +167,23 @@ def format_repairs(repairs: Sequence[RepairInfo], now: float) -> str:
         rows = [[*row[:2], cell, *row[2:]] for row, cell in zip(rows, ["tokens", *tokens], strict=True)]
     lines = format_fitted_table(rows)
     notes = [_RESTRICTED_REPAIR_NOTE] if any(_format_state(repair).endswith("*") for repair in repairs) else []
+    notes += [
+        f"{format_short_id(repair)}: part of repair {escape_unprintable(repair.parent_id[:SHORT_ID_LENGTH])}"
+        for repair in repairs
+        if repair.parent_id
+    ]
     notes += [f"{format_short_id(repair)}: {to_single_line(repair.detail)}" for repair in repairs if repair.detail]
     return "\n".join([*lines, *([""] if notes else []), *notes])
+
+
+def _has_progress(repair: RepairInfo) -> bool:
+    """Return False after a fault, because the node counts a range that it has given up as done."""
+    return get_state_name(repair) not in {"partial", "failed"}
+
+
+def repair_info_to_json(repair: RepairInfo) -> dict[str, Any]:
+    """Return the JSON output for one entry of a list of repairs."""
+    return message_to_dict(repair) | ({} if _has_progress(repair) else {"progress_ratio": None})
 
 
 def _format_tokens(repair: RepairInfo) -> str:
@@ -318,23 +334,32 @@ def format_byte_count(count: int) -> str:
     return f"{count:,} ({format_bytes(count)})" if count >= 1024 else str(count)
 
 
-def format_statistics(statistics: RepairStatistics, mode: str, *, is_incomplete: bool) -> list[str]:
+def format_statistics(update: RepairUpdate, mode: str, *, verbose: bool) -> list[str]:
     """Format the statistics of a repair as labeled lines. Rare conditions are only listed if they occurred."""
-    qualifier = "at least " if is_incomplete else ""
-    streams_rows = mode in {"repair", "pull"}
-    rows = [("Rows that differed", f"{qualifier}{statistics.rows_differing:,}")]
-    if streams_rows:
-        rows += [
-            ("Rows streamed", f"{qualifier}{statistics.rows_moved:,}"),
-            ("Minimum possible", f"{qualifier}{statistics.rows_optimal:,}"),
-        ]
+
+    def format_rows(count: int) -> str:
+        if not _is_incomplete(update):
+            return f"{count:,}"
+        return f"at least {count:,}" if count else "none counted"
+
+    statistics, streams_rows, rows = update.statistics, mode in {"repair", "pull"}, []
+    rows.append(("Rows that differed", format_rows(statistics.rows_differing)))
     if statistics.rows_conflicting:
         rows.append(("Conflicting rows", f"{statistics.rows_conflicting:,} (same version, different content)"))
-    rows.append(("Comparison bytes", format_byte_count(statistics.find_bytes)))
     if streams_rows:
+        rows.append(("Rows streamed", format_rows(statistics.rows_moved)))
         rows.append(("Streaming bytes", format_byte_count(statistics.move_bytes)))
-    rows.append(("Round trips", f"{statistics.round_trips:,} ({format_count(statistics.requests, 'request')})"))
-    rows.append(("Pairs compared", f"{statistics.pairs_compared:,} ({statistics.pairs_equal:,} already in sync)"))
+    rows.append(("Comparison bytes", format_byte_count(statistics.find_bytes)))
+    if update.store_count:
+        rows.append(("Stores compared", str(update.store_count)))
+    elif update.compared_endpoints:
+        rows.append(("Nodes compared", str(len(update.compared_endpoints))))
+    if verbose:
+        if streams_rows:
+            rows.append(("Minimum possible", format_rows(statistics.rows_optimal)))
+        rows.append(("Round trips", f"{statistics.round_trips:,} ({format_count(statistics.requests, 'request')})"))
+        rows.append(("Pairs compared", f"{statistics.pairs_compared:,} ({statistics.pairs_equal:,} already in sync)"))
+        rows.append(("Repair ID", to_single_line(update.repair_id)))
     return [format_field(f"  {label}", value) for label, value in rows]
 
 
@@ -383,16 +408,13 @@ def format_repair_summary(update: RepairUpdate, mode: str, *, verbose: bool) -> 
         "cancelled": f"{title} was cancelled at {format_percent(update.progress)}",
     }[state]
     lines = [f"{headline} in {format_duration(statistics.elapsed_seconds)}"]
-    lines += format_statistics(statistics, mode, is_incomplete=_is_incomplete(update))
-    if update.store_count:
-        lines.append(format_field("  Stores compared", update.store_count))
-    lines.append(format_field("  Repair ID", to_single_line(update.repair_id)))
+    lines += format_statistics(update, mode, verbose=verbose)
     lines += _format_findings(update, verbose=verbose)
     if state in {"completed", "partial"}:
         if mode in {"preview", "validate"} and state == "partial" and not has_differences(update):
             lines += ["", "The check is incomplete. No difference was found among the replicas that were compared"]
         elif mode == "preview":
-            lines += ["", *format_preview(update)]
+            lines += ["", *format_preview(update, verbose=verbose)]
         elif mode == "validate":
             lines += ["", "Validated data is inconsistent" if has_differences(update) else "Validated data is in sync"]
         if mode in {"preview", "validate"} and state == "partial":
@@ -400,12 +422,18 @@ def format_repair_summary(update: RepairUpdate, mode: str, *, verbose: bool) -> 
         elif mode in {"preview", "validate"} and update.notes:
             lines.append("This result excludes what the notes above name")
         if update.HasField("selected_ratio") and update.selected_ratio < 1:
-            share = f"{round(update.selected_ratio * _PARTITIONS, 3):g} of {_PARTITIONS} partitions"
-            lines += ["", f"This result applies to only {share} ({format_percent(update.selected_ratio)})"]
+            lines += ["", _describe_selection(update.selected_ratio)]
     return "\n".join(lines)
 
 
-def format_preview(update: RepairUpdate) -> list[str]:
+def _describe_selection(ratio: float) -> str:
+    if 0 < ratio * _PARTITIONS < 1:
+        return "This result applies to only the selected key or tokens"
+    share = f"{round(ratio * _PARTITIONS, 3):g} of {_PARTITIONS} partitions"
+    return f"This result applies to only {share} ({format_percent(ratio)})"
+
+
+def format_preview(update: RepairUpdate, *, verbose: bool) -> list[str]:
     """Format a preview as a table with one row per source and target, followed by a sample of the keys."""
     flows = [flow for flow in update.previews if flow.rows]
     if not flows:
@@ -424,13 +452,17 @@ def format_preview(update: RepairUpdate) -> list[str]:
     lines = format_fitted_table(rows)
     flows_with_keys = [flow for flow in flows if flow.first_keys]
     if flows_with_keys:
-        lines += ["", "First keys:"]
+        lines += ["", "Keys:" if verbose else "First keys:"]
     for flow in flows_with_keys:
         lines.append(f"  {escape_unprintable(flow.source)} -> {escape_unprintable(flow.target)}")
-        lines += [f"    {_format_key(key)}" for key in flow.first_keys]
-        if flow.rows > len(flow.first_keys):
-            lines.append(f"    ... and {flow.rows - len(flow.first_keys):,} more")
+        lines += [f"    {_format_key(key, verbose=verbose)}" for key in (*flow.first_keys, *flow.further_keys)]
+        if count := _count_unlisted(flow):
+            lines.append(f"    ... and {count:,} more{'' if verbose else '; use -v to list them'}")
     return lines
+
+
+def _count_unlisted(flow: FlowPreview) -> int:
+    return max(0, flow.rows - len(flow.first_keys) - len(flow.further_keys))
 
 
 def _format_totals(flows: Sequence[FlowPreview]) -> tuple[str, str, str]:
@@ -440,11 +472,13 @@ def _format_totals(flows: Sequence[FlowPreview]) -> tuple[str, str, str]:
     return f"{rows:,}", f"{size_bytes:,}", f"{tombstones:,}"
 
 
-def _format_key(key: bytes) -> str:
-    """Format a key as text if it is printable, and in hexadecimal otherwise. Long keys are truncated."""
+def _format_key(key: bytes, *, verbose: bool) -> str:
+    """Format a key as text if it is printable, and in hexadecimal otherwise. Without ``verbose``, it is truncated."""
     text = _try_decode(key)
     display_text = f"0x{key.hex()}" if text is None or not text.isprintable() else text
-    return display_text if len(display_text) <= _KEY_LENGTH_MAX else display_text[: _KEY_LENGTH_MAX - 1] + "…"
+    return (
+        display_text if verbose or len(display_text) <= _KEY_LENGTH_MAX else display_text[: _KEY_LENGTH_MAX - 1] + "…"
+    )
 
 
 def _try_decode(key: bytes) -> str | None:
@@ -473,6 +507,9 @@ def _flow_to_json(flow: FlowPreview) -> dict[str, Any]:
     return message_to_dict(flow) | {
         "first_keys": [_try_decode(key) for key in flow.first_keys],
         "first_keys_hex": [key.hex() for key in flow.first_keys],
+        "further_keys": [_try_decode(key) for key in flow.further_keys],
+        "further_keys_hex": [key.hex() for key in flow.further_keys],
+        "unlisted_count": _count_unlisted(flow),
     }
 
 
@@ -490,11 +527,14 @@ def report_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_co
         raise
     except OSError as error:
         raise OutputError(error, f"the repair had already finished: {get_state_name(update)}") from None
+    message = to_single_line(update.message)
+    if not options.json and any(fault.reason in update.message for fault in update.faults):
+        message = f"{message.partition(': ')[0]}; the summary lists the faults"
     match get_state_name(update):
         case "partial":
-            raise NodetoolError(to_single_line(update.message), ExitStatus.PARTIAL_SUCCESS)
+            raise NodetoolError(message, ExitStatus.PARTIAL_SUCCESS)
         case "failed" | "cancelled":
-            raise NodetoolError(to_single_line(update.message))
+            raise NodetoolError(message)
     if count := len(update.unheld_ranges):
         raise NodetoolError(
             f"skipped {format_count(count, 'range')} of the requested tokens that this node does not hold; repair "

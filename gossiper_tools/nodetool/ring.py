@@ -104,6 +104,23 @@ def _describe_missing_quorum(view: DescribeRingResponse, partitions: Sequence[Pa
     )
 
 
+def list_dependent_partitions(view: DescribeRingResponse) -> list[Partition]:
+    """Return the partitions that have a quorum, but would lose it without the queried node.
+
+    This applies rule 2 of kvstore's ``quorum`` module here, so that it also works for a node of 0.1.0.
+    """
+    local_endpoints = {member.endpoint for member in view.members if member.host_id == view.host_id}
+    majority, partitions = view.replication_factor // 2 + 1, []
+    for entry in view.partitions:
+        writable = [replica for replica in entry.replicas if get_enum_name(replica, "state") in {"filling", "complete"}]
+        remaining = [replica for replica in writable if replica.alive and replica.endpoint not in local_endpoints]
+        has_majority = sum(map(_is_complete, remaining)) >= majority
+        keeps_quorum = has_majority and len(writable) - len(remaining) <= view.replication_factor - majority
+        if entry.has_quorum and not keeps_quorum:
+            partitions.append(entry)
+    return partitions
+
+
 def list_ring_warnings(view: DescribeRingResponse) -> list[str]:
     """Return the conditions of a sharded cluster that need an operator's attention."""
     warnings = [f"the queried node has stopped working: {to_single_line(view.failure)}"] if view.failure else []

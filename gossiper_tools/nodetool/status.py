@@ -58,6 +58,11 @@ class StatusView:
         """The number of members that the queried node considers alive, including itself."""
         return sum(member.alive for member in self.members)
 
+    @property
+    def serving_count(self) -> int:
+        """The number of live members that have finished joining, and are serving."""
+        return sum(member.alive and member.serving and not member.is_starting for member in self.members)
+
 
 def format_status(view: StatusView, *, color: bool, width: int | None) -> str:
     """Return the text of ``status`` in Cassandra's layout: one table per data center, all with the same column widths.
@@ -215,10 +220,12 @@ def _wait_alive(
             view = _fetch_status(
                 replace(options, timeout_seconds=min(options.timeout_seconds, remaining_seconds)), keyspace
             )
-            error_message = f"{view.alive_count} of {alive_count} nodes are alive"
+            # A script goes on to send requests, or to stop the next node, so a kvstore node must have its rows.
+            count, state = (view.alive_count, "alive") if view.ring is None else (view.serving_count, "serving")
+            error_message = f"{count} of {alive_count} nodes are {state}"
             if not view.info.gossip_active:
                 error_message = "gossip is off on the queried node, so it cannot determine which nodes are alive"
-            elif view.alive_count >= alive_count:
+            elif count >= alive_count:
                 return view, ""
         except UnreachableError as error:
             error_message = error.message.rstrip(".")
@@ -240,7 +247,7 @@ def _wait_alive(
     "--wait-alive",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Wait until N nodes are alive. Exit with 1 on timeout.",
+    help="Wait until N nodes are alive, and on kvstore serving. Exit with 1 on timeout.",
 )
 @click.option(
     "--wait-seconds",

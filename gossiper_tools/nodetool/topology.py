@@ -24,6 +24,7 @@ from gossiper_tools.nodetool.ring import (
     describe_wait,
     format_adoption,
     format_partition_numbers,
+    list_dependent_partitions,
     list_unadopted_members,
 )
 from gossiper_tools.progress import ProgressDisplay, open_display
@@ -318,15 +319,43 @@ def recreate(options: Options, *, is_confirmed: bool) -> None:
         raise NodetoolError(f"{message}; run the command again", ExitStatus.PARTIAL_SUCCESS)
 
 
-@node_command("nodetool drain")
-def drain(options: Options) -> None:
+def _check_drain(node: NodeClient) -> list[str]:
+    """Return the warnings about stopping a node. Like Ceph's ``ok-to-stop``, this is advice and takes no lock.
+
+    Raises:
+        NodetoolError: A partition would lose its quorum, because other nodes are down.
+    """
+    ring = node.describe_ring()
+    if ring is None or not node.query("GetNodeInfo").gossip_active:
+        return []
+    partitions = list_dependent_partitions(ring)
+    if not partitions:
+        return []
+    subject = format_count(len(partitions), "partition")
+    down = {replica.endpoint for entry in partitions for replica in entry.replicas if not replica.alive}
+    if down and ring.replication_factor > 2:  # With fewer copies, no node could ever be drained.
+        raise NodetoolError(
+            f"not drained: {subject} would lose the quorum, because these nodes are down: "
+            f"{format_endpoints(sorted(down))}; start them first, or use --force"
+        )
+    return [f"requests for {subject} fail until this node is back, because the other copies are not a quorum"]
+
+
+@node_command("nodetool drain && systemctl restart kvstore", "nodetool drain --force   # to stop a whole cluster")
+@click.option("-f", "--force", is_flag=True, help="Drain even if partitions lose their quorum.")
+def drain(options: Options, *, force: bool) -> None:
     """Stop serving clients and gossiping.
 
-    Use this before an upgrade. To resume service, restart the node's process.
+    Use this before an upgrade. To resume service, restart the node's process. A kvstore node is not drained, and the
+    exit status is 1, if a partition would lose its quorum because other nodes are down.
     """
     with connect(options, must_be_unique=True) as node:
+        warnings = [] if force else _check_drain(node)
         response = node.execute("Drain")
-    options.show({"endpoint": response.endpoint, "gossip_active": False})
+    for warning in warnings:
+        click.echo(f"nodetool: warning: {warning}", err=True)
+    text = f"Drained {escape_unprintable(response.endpoint)}; its process can now be stopped"
+    options.show({"endpoint": response.endpoint, "gossip_active": False, "warnings": warnings}, text)
 
 
 def _parse_host_id(text: str) -> str:

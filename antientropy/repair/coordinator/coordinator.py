@@ -21,6 +21,7 @@ from typing import Final
 from antientropy import limits
 from antientropy.core.hashing import next_epoch
 from antientropy.core.modes import RepairMode
+from antientropy.core.rows import KeyBudget
 from antientropy.core.tokens import (
     BUCKET_LEVEL,
     TOKEN_MAX,
@@ -103,7 +104,8 @@ class RepairCoordinator:
         """The replicas that one of the faults has affected, with the first reason for each."""
         self._notes: list[str] = []
         """The limitations of a completed repair."""
-        self._finished_count = 0
+        self._finished_count = self._unequal_count = 0
+        """The progress, in ranges that differ. Equal ranges take no time, so they would make it jump at the start."""
         self._may_confirm = not context.replica.is_scanned
         """False until a check has shown that the application's stores have the rows that were merged."""
         self._unconfirmed: list[ValidatedRange] = []
@@ -137,6 +139,7 @@ class RepairCoordinator:
             statistics=progress.statistics,
             detail=progress.detail,
             mode=context.options.mode,
+            parent_id=context.options.parent_id,
             restricted=context.options.is_restricted
             or any(
                 not set(selection.replicas) <= {context.local_endpoint, *selection.peers}
@@ -174,15 +177,11 @@ class RepairCoordinator:
 
     async def _prepare(self, cleanup: ExitStack) -> None:
         context = self.context
-        replicas = context.participants
         scope = f", {len(context.ranges)} token ranges"
         if len(context.ranges) == 1:
             token_range = context.ranges[0].token_range
             scope = "" if token_range.is_full else f", tokens {token_range}"
-        self.progress.report(
-            f"Starting repair of keyspace {context.keyspace} "
-            f"with {len(replicas)} replica{'' if len(replicas) == 1 else 's'}{scope}"
-        )
+        self.progress.report(describe_start(context.keyspace, context.options.mode, len(context.participants)) + scope)
         for endpoint in self._down_peers:
             self.progress.report(f"{endpoint} is down and will be skipped in this repair")
         if context.replica.is_scanned:
@@ -236,7 +235,6 @@ class RepairCoordinator:
             if result.peers and not result.is_equal:
                 unequal_ranges.append(result)
                 continue
-            self._finished_count += 1
             self._participating_peers.update(result.peers)
             self.progress.add_pairs(compared=len(result.peers), equal=len(result.peers))
             if result.is_equal:
@@ -245,7 +243,8 @@ class RepairCoordinator:
             self.progress.report_detail(
                 f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {context.keyspace}"
             )
-        self.progress.set_fraction_done(self._finished_count / max(1, len(context.ranges)))
+        self._unequal_count = len(unequal_ranges)
+        self.progress.set_fraction_done(0.0)  # This publishes the new state and the counters.
         await self._confirm()
         return unequal_ranges
 
@@ -275,7 +274,7 @@ class RepairCoordinator:
             for result in group:
                 result.differences.release_tokens()
             self._finished_count += len(group)
-            self.progress.set_fraction_done(self._finished_count / len(self.context.ranges))
+            self.progress.set_fraction_done(self._finished_count / self._unequal_count)
             if clock() - confirmed_at >= _CONFIRM_INTERVAL_SECONDS:
                 await self._confirm()
                 confirmed_at = clock()
@@ -367,7 +366,7 @@ class RepairCoordinator:
                 tokens,
                 watermarks,
                 differences=[result.differences for result in group],
-                fraction_span=(start / len(context.ranges), end / len(context.ranges)),
+                fraction_span=(start / self._unequal_count, end / self._unequal_count),
                 send_only=group[0].selection.send_only,
             ).run()
             # A peer that has failed in one part of the tokens must not count as in sync because of the next part.
@@ -473,8 +472,11 @@ class RepairCoordinator:
         requested_ranges = () if options.primary_only else options.token_ranges
         unheld_ranges = tuple(part for requested in requested_ranges for part in subtract(requested, repaired_ranges))
         compared_ranges = [part.token_range for part in self.context.ranges if part.peers or len(part.replicas) == 1]
+        budget = KeyBudget() if options.further_keys else KeyBudget(count=0)
         return replace(
             update,
+            previews=tuple(replace(flow, further_keys=budget.take(flow.further_keys)) for flow in update.previews),
+            compared_endpoints=tuple(sorted({self.context.local_endpoint, *self._participating_peers})),
             faults=tuple(faults),
             unheld_ranges=unheld_ranges,
             notes=tuple(self._notes),
@@ -535,6 +537,12 @@ class RepairCoordinator:
         # A replica that failed may have applied rows without acknowledging them.
         qualifier = "at least " if self._failed_peers or self._faults else ""
         return f"{differences_text}, {qualifier}{statistics.rows_moved:,} {unit} moved"
+
+
+def describe_start(keyspace: str, mode: RepairMode, node_count: int) -> str:
+    """Return the first message of a repair."""
+    operation = "preview" if mode is RepairMode.PREVIEW else "repair"
+    return f"Starting {operation} of keyspace {keyspace} on {node_count} node{'' if node_count == 1 else 's'}"
 
 
 def _group_ranges(results: Sequence[ValidatedRange]) -> list[_Group]:

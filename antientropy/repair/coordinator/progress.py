@@ -99,6 +99,11 @@ class RepairProgress:
         )
 
     @property
+    def previewed_row_count(self) -> int:
+        """The number of rows that the finished sessions of a preview would stream."""
+        return sum(sums.rows for sums in self._previews.values())
+
+    @property
     def broken_links(self) -> Set[tuple[str, str]]:
         """A live view of the (source, target) pairs of replicas between which streaming has failed."""
         return self._broken_links
@@ -241,6 +246,6 @@ class RepairProgress:
 
     def _build_previews(self) -> tuple[FlowPreview, ...]:
         return tuple(
-            FlowPreview(source, target, sums.rows, sums.row_bytes, sums.tombstones, sums.first_keys)
+            FlowPreview(source, target, sums.rows, sums.row_bytes, sums.tombstones, sums.first_keys, sums.further_keys)
             for (source, target), sums in sorted(self._previews.items(), key=lambda flow: flow[0])
         )

@@ -18,9 +18,11 @@ from typing import Any, Final
 import grpc.aio
 
 from antientropy import limits
+from antientropy.core.rows import KeyBudget
 from antientropy.core.tokens import BUCKET_BITS, TOKEN_BITS, TokenRange, clip_ranges, compute_token_ratio, subtract
 from antientropy.errors import RepairError, StoreError
 from antientropy.repair.admin import encode_report
+from antientropy.repair.coordinator.coordinator import describe_start
 from antientropy.repair.membership import ReplicatedRange, SelectedRange, get_aliases, select_ranges
 from antientropy.repair.models import RepairFault, RepairInfo, RepairOptions, RepairState, RepairStatistics
 from antientropy.repair.service import RepairService
@@ -170,7 +172,7 @@ class ClusterRepair:
 
     async def _run(self) -> None:
         node_count = len(self.info.replicas)
-        self._publish(self._build_update(f"Starting repair of keyspace {self._keyspace} with {node_count} replicas"))
+        self._publish(self._build_update(describe_start(self._keyspace, self._options.mode, node_count)))
         for coordinator, ranges in self._assignment.parts.items():
             token_ranges = [selection.token_range for selection in ranges]
             if error := await self._supervise_part(coordinator):
@@ -215,6 +217,7 @@ class ClusterRepair:
         datacenters = set(map(self._service.membership.datacenter, replicas))
         return replace(
             self._options,
+            parent_id=self.repair_id,
             token_ranges=_merge_ranges(selection.token_range for selection in ranges),
             peers=tuple(sorted(aliases.intersection(self._options.peers))) if len(replicas) > 1 else (),
             datacenters=tuple(sorted(datacenters.intersection(self._options.datacenters))),
@@ -260,8 +263,14 @@ class ClusterRepair:
     def _compute_progress(self) -> float:
         if self._state is RepairState.COMPLETED:
             return 1.0
-        done = sum(update.progress * len(self._assignment.parts[node]) for node, update in self._latest.items())
-        return min(_PROGRESS_MAX, done / len(self._assignment.selected))
+        done, total = 0.0, len(self._assignment.selected)
+        for node, update in self._latest.items():
+            # Only the partitions that differ take time, and each of them has at least one differing row.
+            partition_count = len(self._assignment.parts[node])
+            weight = min(partition_count, update.statistics.rows_differing)
+            done += update.progress * weight
+            total -= partition_count - weight
+        return min(_PROGRESS_MAX, done / max(1, total))
 
     def _sum_statistics(self) -> RepairStatistics:
         total = RepairStatistics(elapsed_seconds=asyncio.get_running_loop().time() - self._monotonic_start)
@@ -311,7 +320,11 @@ class ClusterRepair:
         last = self._build_update(message)
         last.selected_ratio = compute_token_ratio(self._assignment.selected)
         last.faults.extend(encode_report(pb.RepairFault(), fault) for fault in faults)
-        last.previews.extend(_merge_previews(flow for update in self._latest.values() for flow in update.previews))
+        flows = (flow for update in self._latest.values() for flow in update.previews)
+        last.previews.extend(_merge_previews(flows, KeyBudget() if self._options.further_keys else KeyBudget(count=0)))
+        compared = [update.compared_endpoints for update in self._latest.values()]
+        if all(compared):  # Otherwise the number would be too low.
+            last.compared_endpoints.extend(sorted(set[str]().union(*compared)))
         last.notes.extend(dict.fromkeys(note for update in self._latest.values() for note in update.notes))
         for update in self._latest.values():
             last.skipped.update(update.skipped)
@@ -330,12 +343,14 @@ def _merge_ranges(ranges: Iterable[TokenRange]) -> tuple[TokenRange, ...]:
     return tuple(subtract(TokenRange.full(), gaps))
 
 
-def _merge_previews(flows: Iterable[pb.FlowPreview]) -> list[pb.FlowPreview]:
+def _merge_previews(flows: Iterable[pb.FlowPreview], budget: KeyBudget) -> list[pb.FlowPreview]:
     totals: dict[tuple[str, str], pb.FlowPreview] = {}
     for flow in flows:
         total = totals.setdefault((flow.source, flow.target), pb.FlowPreview(source=flow.source, target=flow.target))
         total.rows += flow.rows
         total.row_bytes += flow.row_bytes
         total.tombstones += flow.tombstones
-        total.first_keys.extend(flow.first_keys[: limits.PREVIEW_KEYS_MAX - len(total.first_keys)])
+        keys, free_count = [*flow.first_keys, *flow.further_keys], limits.PREVIEW_KEYS_MAX - len(total.first_keys)
+        total.first_keys.extend(keys[:free_count])
+        total.further_keys.extend(budget.take(keys[free_count:]))
     return [totals[key] for key in sorted(totals)]

@@ -211,13 +211,15 @@ def make_service_with_repairs() -> FakeRepairService:
 
 async def test_history_limit_has_a_default_and_a_maximum() -> None:
     service = make_service_with_repairs()
+    for number in range(1001):
+        service.add(make_repair_info(f"{number:036}", RepairState.COMPLETED))
     async with open_stub(service) as stub:
-        await stub.ListHistory(pb.ListHistoryRequest(), timeout=TIMEOUT_SECONDS)
-        await stub.ListHistory(pb.ListHistoryRequest(limit=1000), timeout=TIMEOUT_SECONDS)
+        default = await stub.ListHistory(pb.ListHistoryRequest(), timeout=TIMEOUT_SECONDS)
+        longest = await stub.ListHistory(pb.ListHistoryRequest(limit=1000), timeout=TIMEOUT_SECONDS)
         code, details = await expect_rpc_error(
             stub.ListHistory(pb.ListHistoryRequest(limit=1001), timeout=TIMEOUT_SECONDS)
         )
-    assert service.calls == [("history", 20), ("history", 1000)]
+    assert (len(default.repairs), len(longest.repairs)) == (20, 1000)
     assert code is Code.INVALID_ARGUMENT
     assert "1001" in details
 

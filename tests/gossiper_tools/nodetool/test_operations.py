@@ -141,7 +141,11 @@ async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) ->
 @pytest.mark.parametrize(
     ("arguments", "out", "content"),
     [
-        (["drain"], "", {"endpoint": A, "gossip_active": False}),
+        (
+            ["drain"],
+            f"Drained {A}; its process can now be stopped\n",
+            {"endpoint": A, "gossip_active": False, "warnings": []},
+        ),
         (
             ["removenode", HOST_ID.upper()],
             f"Removed {B} (host ID {HOST_ID})\n",

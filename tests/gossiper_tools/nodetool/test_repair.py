@@ -103,15 +103,8 @@ def repair(capsys: pytest.CaptureFixture[str]) -> Run:
 
 
 def format_expected_statistics(*, with_streaming: bool = True) -> str:
-    row_lines = "  Rows streamed        : 1,200\n  Minimum possible     : 1,200\n" if with_streaming else ""
-    byte_lines = "  Streaming bytes      : 98,765 (96.45 KiB)\n" if with_streaming else ""
-    return (
-        f"  Rows that differed   : 600\n{row_lines}"
-        f"  Comparison bytes     : 12,345 (12.06 KiB)\n{byte_lines}"
-        "  Round trips          : 14 (20 requests)\n"
-        "  Pairs compared       : 3 (1 already in sync)\n"
-        f"  Repair ID            : {REPAIR_ID}\n"
-    )
+    lines = "  Rows streamed        : 1,200\n  Streaming bytes      : 98,765 (96.45 KiB)\n" if with_streaming else ""
+    return f"  Rows that differed   : 600\n{lines}  Comparison bytes     : 12,345 (12.06 KiB)\n"
 
 
 SUMMARY = f"Repair completed successfully in 1.2 s\n{format_expected_statistics()}"
@@ -126,6 +119,10 @@ async def test_steps_are_printed_only_on_request(repair: Run) -> None:
     assert re.sub(TIMESTAMP_PATTERN, "", result.out) == f"Starting repair of kv\n{SUMMARY}"
     assert re.sub(TIMESTAMP_PATTERN, "", verbose_result.out) == (
         f"Starting repair of kv\nStreaming 1200 rows (progress: 50%)\n{SUMMARY}"
+        "  Minimum possible     : 1,200\n"
+        "  Round trips          : 14 (20 requests)\n"
+        "  Pairs compared       : 3 (1 already in sync)\n"
+        f"  Repair ID            : {REPAIR_ID}\n"
     )
     assert service.calls == [("repair", "kv", RepairOptions())] * 2
 
@@ -159,8 +156,8 @@ async def test_progress_is_printed_periodically_when_only_the_counters_change(
     lines = [re.sub(TIMESTAMP_PATTERN, "", line) for line in unthrottled_result.out.splitlines()[2:5]]
     assert [line.removesuffix(" (Starting repair of kv)") for line in lines] == [
         "Progress: 10%, 1 row streamed, 108.51 KiB",
-        "Progress: 10%, 5 of 10 rows streamed, 108.51 KiB",
-        "Progress: 99%, 1,200 of 1,234,567 rows streamed, 108.51 KiB",
+        "Progress: 10%, 5 of 10+ rows streamed, 108.51 KiB",
+        "Progress: 99%, 1,200 of 1,234,567+ rows streamed, 108.51 KiB",
     ]
 
 
@@ -169,7 +166,7 @@ async def test_summary_shows_conflicting_rows_if_there_are_any(repair: Run) -> N
     async with serve_node(FakeRepairService(updates=[final_update])) as port:
         result = await repair(port)
     assert "  Conflicting rows     : 2 (same version, different content)\n" in result.out
-    assert "  Comparison bytes     : 118\n  Streaming bytes      : 0\n" in result.out
+    assert "  Streaming bytes      : 0\n  Comparison bytes     : 118\n" in result.out
 
 
 ALL_OPTIONS = RepairOptions(
@@ -239,6 +236,7 @@ async def test_json_is_one_object_and_progress_goes_to_standard_error(repair: Ru
         "notes": [],
         "selected_ratio": None,
         "store_count": None,
+        "compared_endpoints": [],
     }
     assert len(re.findall(f"(?m)^{TIMESTAMP_PATTERN}", result.err)) == 1
 
@@ -272,7 +270,7 @@ async def test_preview_shows_rows_bytes_tombstones_and_keys_for_each_direction(r
         "    user:1\n"
         "    0xff00\n"
         "    kkkkkkkkkkkkkkkkkkkkkkkkkkkkkkk…\n"
-        "    ... and 1,197 more\n"
+        "    ... and 1,197 more; use -v to list them\n"
         "  127.0.0.1:7001 -> 127.0.0.1:7000\n"
         "    0x7461620968657265\n"
         "    'user:1', 7\n"
@@ -293,6 +291,9 @@ async def test_preview_as_json(repair: Run) -> None:
         "tombstones": 12,
         "first_keys": ["user:1", None, "k" * 40],
         "first_keys_hex": [b"user:1".hex(), "ff00", b"k".hex() * 40],
+        "further_keys": [],
+        "further_keys_hex": [],
+        "unlisted_count": 1197,
     }
     assert content["previews"][1]["first_keys"] == ["tab\there", "'user:1', 7", "\x1b"]
     assert len(content["previews"]) == 3
@@ -327,7 +328,7 @@ async def test_differences_affect_the_exit_status_only_with_exit_code(repair: Ru
     assert with_flag.out.splitlines()[1:] == without_flag.out.splitlines()[1:]
     assert (partial_result.status, partial_result.err) == (4, "nodetool: one is down\n")
     async with serve_node(FakeRepairService(updates=[replace(IN_SYNC_UPDATE, state=RepairState.PARTIAL)])) as port:
-        verdict = (await repair(port, mode)).out.partition("Repair ID")[2]
+        verdict = (await repair(port, mode)).out
     assert "incomplete" in verdict
     assert "in sync" not in verdict
 

@@ -84,7 +84,7 @@ async def test_repairs_are_listed(run: Run) -> None:
         f"47251111  kv        comparing  99%   25 h ago   1.2 s  {numbers}  {ports}",
         f"47249135  kv        streaming  43%   4 min ago  1.2 s  {numbers}  {ports},127.0.0.1:7002",
     ]
-    assert history.out.splitlines()[1].startswith("aaaaaaaa  kv        partial  100%  60 min ago  1.2 s")
+    assert history.out.splitlines()[1].startswith("aaaaaaaa  kv        partial  -     60 min ago  1.2 s")
     assert ">=" in history.out.splitlines()[1]
     assert history.out.splitlines()[2:] == ["", "aaaaaaaa: 127.0.0.1:7002 is down"]
 
@@ -111,8 +111,8 @@ async def test_tables_fit_80_columns(run: Run) -> None:
     for result in results:
         assert max(map(len, result.out.splitlines())) <= 80, result.out
     assert results[0].out.startswith("id        keyspace  state      done  started    took   differed")
-    assert "\nkv        f0..-ff..  24 h ago       12,345,678     now  stalled\n" in results[2].out
-    assert "\nkv        00..-80..  24 h ago            running 47249135, stalled, failed 3x\n" in results[3].out
+    assert "\nkv        0xf000000000000000-0xffffffffffffffff  24 h ago  12,345,678  stalled\n" in results[2].out
+    assert "\nkv        running 47249135, stalled, failed 3x\n" in results[3].out
 
 
 async def test_no_repairs(run: Run) -> None:
@@ -135,6 +135,7 @@ async def test_repairs_as_json(run: Run) -> None:
         "state": "streaming",
         "mode": "repair",
         "restricted": False,
+        "parent_id": None,
         "coordinator": "127.0.0.1:7000",
         "replicas": list(REPLICAS),
         "token_ranges": [{"first_token": 0, "last_token": TOKEN_MAX}],
@@ -184,9 +185,9 @@ async def test_list_distinguishes_repairs_of_the_same_keyspace(run: Run, monkeyp
     assert [re.split("  +", line)[2:4] for line in active[:3] + finished[1:5]] == [
         ["tokens", "state"],
         ["all tokens", "preview comparing"],
-        ["3000000000000000-3fffffffffffffff", "streaming*"],
+        ["0x3000000000000000-0x3fffffffffffffff", "streaming*"],
         ["2 ranges", "completed"],
-        ["0000000000000005-8000000000000000", "completed"],
+        ["0x0000000000000005-0x8000000000000000", "completed"],
         ["all tokens", "preview"],
         ["all tokens", "completed*"],
     ]
@@ -195,15 +196,14 @@ async def test_list_distinguishes_repairs_of_the_same_keyspace(run: Run, monkeyp
     assert "--force" in note
     for narrow_result in narrow_results:
         assert max(map(len, narrow_result.out.splitlines())) <= 80, narrow_result.out
-    assert re.search(r"(?m)^dddddddd +kv +00\.\.-80\.\. +completed ", narrow_results[1].out)
+    assert re.search(r"(?m)^dddddddd +kv +0x0+5-0x80+ +completed ", narrow_results[1].out)
 
 
 async def test_history_shows_why_a_repair_was_incomplete(run: Run) -> None:
     service = make_service_with_repairs()
     async with serve_repair_admin(service) as port:
         result = await run(port, "history", "--limit", "7")
-    assert service.calls == [("history", 7)]
-    assert result.out.splitlines()[1].startswith("aaaaaaaa  kv        partial  100%  60 min ago  1.2 s")
+    assert result.out.splitlines()[1].startswith("aaaaaaaa  kv        partial  -     60 min ago  1.2 s")
     assert result.out.splitlines()[2:] == ["", "aaaaaaaa: 127.0.0.1:7002 is down"]
 
 
@@ -238,10 +238,10 @@ async def test_ranges_are_summarized(run: Run) -> None:
     assert result.out == (
         "3 ranges: 1 never repaired with all replicas, 1 stalled\n"
         "\n"
-        "keyspace  tokens                             last repaired  rows differed  due     state\n"
-        "kv        all tokens                         never          -              -       ok\n"
-        "kv        0000000000000005-8000000000000000  2 h ago        12,345         in 2 h  ok\n"
-        "kv        0000000000000000-0000000000000004  12 d ago       0              now     stalled\n"
+        "keyspace  tokens                                 last repaired  rows differed  due     state\n"
+        "kv        all tokens                             never          -              -       ok\n"
+        "kv        0x0000000000000005-0x8000000000000000  2 h ago        12,345         in 2 h  ok\n"
+        "kv        0x0000000000000000-0x0000000000000004  12 d ago       0              now     stalled\n"
     )
     assert json_result.json["ranges"][1:] == [
         {
@@ -311,8 +311,8 @@ async def test_summary_shows_the_least_recently_repaired_of_many_ranges(run: Run
         json_result = await run(port, "summarize", "--output", "json")
     lines = short_listing.out.splitlines()
     assert lines[0] == "256 ranges: 1 never repaired with all replicas, 0 stalled"
-    assert lines[3].startswith("kv        0700000000000000-07ffffffffffffff  never")
-    assert lines[4].startswith("kv        ff00000000000000-ffffffffffffffff  4 h ago")
+    assert lines[3].startswith("kv        0x0700000000000000-0x07ffffffffffffff  never")
+    assert lines[4].startswith("kv        0xff00000000000000-0xffffffffffffffff  4 h ago")
     assert lines[-1].startswith("... and 232 more")
     assert len(lines) == 3 + 24 + 1
     assert len(full_listing.out.splitlines()) == 3 + 256
@@ -379,10 +379,10 @@ async def test_schedule_is_shown_paused_and_resumed(run: Run) -> None:
         "Windows                : 22:00-06:00, 12:00-13:00 (open now)\n"
         "Ranges                 : 3, running 1, stalled 1\n"
         "\n"
-        "keyspace  tokens                             last repaired  due     state\n"
-        "kv        0000000000000005-0000000000000009  25 h ago               running 47249135\n"
-        "kv        0000000000000000-0000000000000004  never          now     stalled, failed 2x\n"
-        "kv        000000000000000a-ffffffffffffffff  60 s ago       in 4 d  ok\n"
+        "keyspace  tokens                                 last repaired  due     state\n"
+        "kv        0x0000000000000005-0x0000000000000009  25 h ago               running 47249135\n"
+        "kv        0x0000000000000000-0x0000000000000004  never          now     stalled, failed 2x\n"
+        "kv        0x000000000000000a-0xffffffffffffffff  60 s ago       in 4 d  ok\n"
         "\n"
         "last failure: 127.0.0.1:7002 is down\n"
         "waiting for 127.0.0.1:7003, which is down\n"
@@ -481,7 +481,7 @@ def test_percent_formatting() -> None:
 
 def test_token_range_formatting(monkeypatch: pytest.MonkeyPatch) -> None:
     token_range = pb.TokenRange(first=0, last=2**56 - 1)
-    assert format_range(token_range) == "0000000000000000-00ffffffffffffff"
+    assert format_range(token_range) == "0x0000000000000000-0x00ffffffffffffff"
     monkeypatch.setattr(repair_report, "get_terminal_width", lambda _stream: 80)
-    assert format_range(token_range) == "00..-00.."
+    assert format_range(token_range) == "partition 0"
     assert format_range(pb.TokenRange(first=0, last=TOKEN_MAX)) == "all tokens"

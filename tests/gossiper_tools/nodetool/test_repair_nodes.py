@@ -111,7 +111,7 @@ async def test_differences_are_previewed_repaired_and_recorded() -> None:
     assert report["rows_moved"] == report["rows_optimal"] == 42
     assert (second_repair.status, second_repair.err) == (0, "")
     assert "\n  Rows that differed   : 0\n" in second_repair.out
-    assert "\n  Pairs compared       : 2 (2 already in sync)\n" in second_repair.out
+    assert "\n  Nodes compared       : 3\n" in second_repair.out
     assert validation.status == 0
     assert validation.out.endswith("\nValidated data is in sync\n")
     repairs = history.json["repairs"]
@@ -133,7 +133,7 @@ async def test_dead_replica_makes_the_repair_partial_unless_forced() -> None:
         unknown_datacenter = await operator.run("repair", "-dc", "nowhere")
     assert partial.status == 4
     assert f"{cluster[2].endpoint} is down" in partial.out
-    assert cluster[2].endpoint in partial.err
+    assert "partially" in partial.err
     assert (forced_result.status, preview.status) == (0, 0)
     assert f"down: {cluster[2].endpoint}" in preview.out
     assert "\nPreviewed data was in sync\nThis result excludes" in preview.out
