@@ -23,8 +23,6 @@ _STATE_LABELS: Final = {
 _DEPARTED_STATUSES: Final = frozenset({"LEFT", "removed"})
 #: The gossip key that every sharded node publishes from its first message on.
 _ROSTER_DIGEST_KEY: Final = "kvstore.roster"
-#: The gossip key that a sharded node sets to 0 once it has opened its store, and found that it lacks no rows.
-_JOINING_KEY: Final = "kvstore.joining"
 #: The prefix of the gossip keys by which a member serves a store of its application. A value is ``keyspace,store``.
 _REPLICA_KEY_PREFIX: Final = "REPLICA_"
 
@@ -115,7 +113,8 @@ class Member:
     @property
     def is_starting(self) -> bool:
         """Whether this is a sharded node that is joining, or has just restarted and not reported its health yet."""
-        return self.state[1] == "joining" or (self.ring_member is not None and self.values.get(_JOINING_KEY) != "0")
+        # A sharded node publishes its first load after it has opened its store and reported its health.
+        return self.state[1] == "joining" or (self.ring_member is not None and self.load_bytes is None)
 
     @property
     def health_reason(self) -> str | None:

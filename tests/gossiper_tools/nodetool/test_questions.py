@@ -65,6 +65,22 @@ async def test_wait_alive_waits_until_the_nodes_serve(nodes: InProcessNodes) -> 
         await client.put(b"city", b"Paris")
 
 
+async def test_wait_alive_waits_for_a_node_that_gossips_but_has_not_opened_its_store(
+    nodes: InProcessNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, _ = await nodes.start_cluster("a", "b")
+    await nodes.stop("b")
+    await nodes.wait_until_alive(a)
+    may_continue = asyncio.Event()
+    monkeypatch.setattr(AsyncGossiper, "wait_joined", lambda _: may_continue.wait())
+    start = asyncio.create_task(nodes.start("b", replication_factor=2, seeds=(nodes.get_address("a"),)))
+    await wait_until(lambda: a.gossiper.is_alive(nodes.get_address("b")))
+    result = await nodes.nodetool(a, "status", "--wait-alive=2", "--wait-seconds=2")
+    may_continue.set()
+    await start
+    result.assert_error(1, "1 of 2")
+
+
 async def test_keys_are_listed_and_one_repair_is_one_row(nodes: InProcessNodes, tmp_path: Path) -> None:
     a, *others = cluster = await nodes.start_cluster("a", "b", "c", replication_factor=2, repair_period_seconds=0)
     keys = [f"a key that is longer than a short line allows {number}" for number in range(300)]
