@@ -82,8 +82,12 @@ class LeaderMachine(Machine):
     def __init__(self, *args: Any, tenures: Tenures, report: Report, log: Callable[[str], None]) -> None:
         super().__init__(*args)
         self._tenures, self._report, self._log = tenures, report, log
-        self.highest_generation = 0
-        """The highest generation with which a node has started at the current address."""
+        self._nodes_at_address: list[AsyncGossiper] = []
+
+    @property
+    def highest_generation(self) -> int:
+        """The highest generation of any node that has run at the current address."""
+        return max((node.generation for node in self._nodes_at_address), default=0)
 
     @property
     def is_leading(self) -> bool:
@@ -91,21 +95,16 @@ class LeaderMachine(Machine):
         leader = None if self.member is None else self.member.leader(ROLE)
         return leader is not None and leader.is_local
 
-    async def start(self) -> Exception | None:
-        """Start a node, and record its generation."""
-        error = await super().start()
-        self.highest_generation = max(self.highest_generation, self.member.generation if self.member else 0)
-        return error
-
     def move(self) -> None:
         """Assign a new address, at which no node has run."""
         super().move()
-        self.highest_generation = 0
+        self._nodes_at_address.clear()
 
     def create_node(self, process: Process) -> AsyncGossiper:
         """Create a gossiper with the job and an observer of its events."""
         gossiper, tenures, endpoint = super().create_node(process), self._tenures, self.endpoint
         assert isinstance(gossiper, AsyncGossiper)
+        self._nodes_at_address.append(gossiper)
         loop = asyncio.get_running_loop()
         current: Reign | None = None
         reigns: dict[int, Reign] = {}
