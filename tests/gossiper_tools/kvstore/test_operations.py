@@ -114,7 +114,9 @@ async def test_drain_ends_gossip_and_service(nodes: InProcessNodes) -> None:
     first, second = await nodes.start_cluster("1", "2")
     async with create_client(second) as client:
         await client.put(b"city", b"Paris")
-        assert await nodes.nodetool(second, "drain") == CommandResult(0, "", "")
+        drain = await nodes.nodetool(second, "drain")
+        assert drain.out == f"Drained {second.gossiper.endpoint}; its process can now be stopped\n"
+        drain.assert_error(0, "warning", "not a quorum")
         await wait_until(lambda: len(get_alive_endpoints(first)) == 1)
         with fails_with("stopping", match="draining"):
             await client.get(b"city", consistency=Consistency.LOCAL)
