@@ -279,6 +279,7 @@ class Filler:
                 while not all(map(self._member.is_alive, endpoints)):  # noqa: ASYNC110 - polls the member
                     await asyncio.sleep(_POLL_SECONDS_MIN)
         store, previous_count = self._service.scanned_stores[self._keyspace], math.inf
+        store.on_merged = lambda: self._set_progress(self._progress + 1)  # start() must keep waiting for a slow store.
         while True:  # The number of rejected rows falls with each pass.
             rejected_before, absent_before = store.rejection_count, store.absence_count
             updates = self._service.repair(self._keyspace, RepairOptions(peers=tuple(endpoints)))
