@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import numpy as np
 import pytest
 from effort import scale_for_soak
@@ -78,6 +80,39 @@ def test_bank_is_independent_of_how_it_was_built() -> None:
     assert extended.equals(reference)
     assert incremental.equals(reference)
     assert not SketchBank.build(rows, 8).equals(reference)
+
+
+@given(st.lists(st.tuples(st.sampled_from(["copy", "write", "drop"]), st.integers(0, 255)), max_size=12))
+@settings(max_examples=scale_for_soak(30), deadline=None)
+def test_write_reaches_no_other_copy_of_a_bank(steps: list[tuple[str, int]]) -> None:
+    banks, contents = [SketchBank.build(make_rows(20), 1)], [make_rows(20)]
+    for action, number in steps:
+        chosen = number % len(banks)
+        if action == "copy":
+            tokens = ALL_TOKENS if number % 3 else TokenSet.of(TokenRange(number << 56, 2**64 - 1))
+            banks.append(banks[chosen].copy_tokens(tokens))
+            contents.append(contents[chosen].take(tokens.contains_each(contents[chosen].tokens)))
+        elif action == "write":
+            rows = make_rows(5, seed=number)
+            banks[chosen].apply_changes(rows.tokens, rows.versions, None)
+            contents[chosen] = RowDigests.concatenate([contents[chosen], rows])
+        elif len(banks) > 1:
+            del banks[chosen], contents[chosen]
+    query = 0, indices(0), indices(0), indices(8)
+    for bank, rows in zip(banks, contents, strict=True):
+        assert bank.symbols(*query).equals(SketchBank.build(rows, 1).symbols(*query))
+
+
+def test_copy_that_is_only_read_takes_no_memory_for_symbols() -> None:
+    bank, rows = SketchBank(1), make_rows(5)
+    tracemalloc.start()
+    try:
+        bank.copy_tokens(ALL_TOKENS).symbols(0, indices(0), indices(0), indices(8))
+        bank.apply_changes(rows.tokens, rows.versions, None)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < bank.nbytes / 2
 
 
 @pytest.mark.parametrize("bits", range(9))
