@@ -79,8 +79,7 @@ class WebPage(RequestGuard):
 
     Args:
         member: The member whose view of the cluster is shown.
-        repairs: A function that returns the repair status of the application's token ranges, such as
-            ``antientropy.repair.admin.build_repair_overview``. It may block.
+        repairs: A function that returns the repair status of the application's token ranges. It may block.
         ring: A function that returns the partitions of each member of a sharded cluster. It may block.
     """
 

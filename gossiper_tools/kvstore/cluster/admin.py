@@ -300,8 +300,9 @@ async def build_repair_overview(
 
     The result lists the running repairs, or the most recent one if none is running. Running ``cluster_repairs``, which
     have several coordinators, are listed instead of the local ones. Fetching the histories of the other replicas takes
-    up to two seconds. All times are in seconds since the epoch.
+    up to four seconds. All times are in seconds since the epoch.
     """
+    await scheduler.refresh()  # Its periodic check can be 30 s older than the ring.
     ranges: list[dict[str, object]] = []
     waits_for = {(entry.keyspace, entry.token_range): entry.waits_for for entry in scheduler.status().ranges}
     for keyspace in service.keyspaces:

@@ -17,6 +17,7 @@ from antientropy import RepairMode, RepairOptions, Row
 from antientropy.repair.history import RepairHistory
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.kvstore import KvStoreNode
+from gossiper_tools.kvstore.cluster.admin import build_repair_overview
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 pytestmark = pytest.mark.slow
@@ -79,6 +80,12 @@ async def test_wait_alive_waits_for_a_node_that_gossips_but_has_not_opened_its_s
     may_continue.set()
     await start
     result.assert_error(1, "1 of 2")
+
+
+async def test_page_has_the_schedule_of_a_node_that_has_just_received_its_ranges(nodes: InProcessNodes) -> None:
+    for node in await nodes.start_cluster("a", "b", "c"):
+        overview = await build_repair_overview(node.sharded.repair_service, node.sharded.scheduler, ())
+        assert any(entry["due_at"] for entry in overview["ranges"])
 
 
 async def test_keys_are_listed_and_one_repair_is_one_row(nodes: InProcessNodes, tmp_path: Path) -> None:
