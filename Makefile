@@ -19,7 +19,7 @@ cluster: setup  ## Start five nodes and open a web page from which you can kill 
 
 digests:  ## Compare the bytes of the digest exchange with Cassandra's, and draw build/digests.svg: ARGS=--help (1 min)
 	@sh scripts/setup.sh plots
-	@$(PYTHON_IN_VENV) -m benchmarks.gossip.digests --members 10,100,1000 --plot build/digests.svg $(ARGS)
+	@$(PYTHON_IN_VENV) -m benchmarks.gossip.digests --plot build/digests.svg $(ARGS)
 
 docs: setup-dev  ## Build the documentation site in build/site
 	@$(PYTHON_IN_VENV) -m scripts.docs

@@ -58,6 +58,8 @@ TIMED: Final = (
     "store_scans",
 )
 NAMES: Final = SIMULATED + TIMED
+#: The stored run of ``digests`` covers more than its default, because it supplies Cassandra's figures without Java.
+ARGUMENTS: Final = {"digests": ("--all-tables", "--members=10,100,1000,10000", "--addresses=ipv4,ipv6,dns")}
 #: The machine counts as idle if its cores are busy for at most this share of a sample.
 BUSY_SHARE_MAX: Final = 0.05
 IDLE_SAMPLE_SECONDS: Final = 2.0
@@ -100,7 +102,7 @@ def find_module(name: str) -> str:
 def run_benchmark(name: str) -> Json:
     """Run one benchmark in a new process, print its tables and return its result."""
     log_progress(f"== {name}")
-    command = [sys.executable, "-m", find_module(name), "--json"]
+    command = [sys.executable, "-m", find_module(name), *ARGUMENTS.get(name, ()), "--json"]
     process = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
     if process.returncode:
         raise BenchmarkError(f"it exited with status {process.returncode}")

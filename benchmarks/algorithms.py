@@ -1,10 +1,10 @@
 """Time the digest exchange, phi, and the tree and sketches of repair with pytest-benchmark.
 
-Usage: ``pytest benchmarks``, or ``python -m benchmarks.algorithms [--json]`` for a table of CPU times.
+Usage: ``pytest benchmarks``, or ``python -m benchmarks.algorithms [--json]`` for a table. The table omits the exchange,
+because ``benchmarks.gossip.exchange`` times it in the same way, beside other libraries. All times are CPU times.
 
-An exchange runs between two nodes with 1,000 members. The detector has a full history. The store has 1,000,000 rows:
-``build`` indexes it from scratch, ``update`` applies a batch of 1,000 writes, and ``copy`` takes the snapshot that a
-repair needs, which blocks writers.
+The detector has a full history. The store has 1,000,000 rows: ``build`` indexes it from scratch, ``update`` applies a
+batch of 1,000 writes, and ``copy`` takes the snapshot that a repair needs, which shares the sketches.
 """
 
 from __future__ import annotations
@@ -21,30 +21,37 @@ from typing import Any, Final
 import numpy as np
 import pytest
 
-from antientropy.core.merkle import HashTree
+from antientropy.core.merkle import HashTree, choose_depth
 from antientropy.core.rows import RowDigests
-from antientropy.core.sketch import SketchBank
+from antientropy.core.sketch import SketchBank, choose_width
 from antientropy.core.tokens import ALL_TOKENS
 from benchmarks.support.common import ROOT, Json, create_parser, format_table, print_result
-from benchmarks.support.engines import EnginePair
-from benchmarks.support.states import Difference, build_snapshot
+from benchmarks.support.engines import REPETITIONS, EnginePair, count_bytes
+from benchmarks.support.states import Cluster, Difference, build_snapshot
 from gossiper import PhiAccrualFailureDetector
 
-MEMBERS: Final = 1_000
+MEMBERS: Final = (10, 100, 1_000)
 ROWS: Final = 1_000_000
 BATCH_ROWS: Final = 1_000
 TIMEOUT_SECONDS: Final = 600
+IN_INDEX_GROUP: Final = pytest.mark.benchmark(group=f"Merkle tree and sketches of {ROWS:,} rows")
 
 
+@pytest.mark.benchmark(group="digest exchange, with the bytes before gzip")
 @pytest.mark.parametrize("difference", [Difference.NONE, Difference.ONE_VALUE, Difference.ALL_VALUES])
-def test_exchange(benchmark: Any, difference: Difference) -> None:
-    snapshot = build_snapshot(MEMBERS, difference)
+@pytest.mark.parametrize("members", MEMBERS)
+def test_exchange(benchmark: Any, members: int, difference: Difference) -> None:
+    snapshot = build_snapshot(Cluster(members), difference)
     pair = EnginePair(snapshot, "monitors")
-    messages = benchmark.pedantic(pair.synchronize, setup=lambda: pair.load(snapshot), rounds=21, warmup_rounds=1)
+    size_bytes = count_bytes(pair.warm_up(snapshot))
+    # The table of pytest-benchmark has no column for `extra_info`.
+    benchmark.name = f"{members:>5,} members, {size_bytes:>6,} bytes: {difference}"
+    benchmark.extra_info.update(members=members, bytes=size_bytes)
+    benchmark.pedantic(pair.synchronize, setup=lambda: pair.load(snapshot), rounds=REPETITIONS)
     assert pair.is_converged()
-    benchmark.extra_info.update(bytes=sum(map(len, messages)))
 
 
+@pytest.mark.benchmark(group="failure detector")
 def test_record_heartbeat_and_compute_phi(benchmark: Any) -> None:
     detector = PhiAccrualFailureDetector(2.0, clock=itertools.count().__next__)  # Each reading takes a second.
 
@@ -65,24 +72,34 @@ def generate_rows(count: int, seed: int = 1) -> RowDigests:
     return RowDigests(tokens, milliseconds << np.uint64(16), rng.integers(0, 2**64, (count, 2), dtype=np.uint64))
 
 
+def build_sketches(rows: RowDigests) -> SketchBank:
+    """Return sketches that are as wide as those of a store with these rows."""
+    sketches = SketchBank(1, choose_width(choose_depth(len(rows))))
+    sketches.apply_changes(rows.tokens, rows.versions, None)
+    return sketches
+
+
 @pytest.fixture(scope="module")
 def rows() -> RowDigests:
     return generate_rows(ROWS)
 
 
+@IN_INDEX_GROUP
 def test_build_tree(benchmark: Any, rows: RowDigests) -> None:
     tree = benchmark.pedantic(HashTree.build, (rows,), rounds=7, warmup_rounds=1)
     assert tree.root.count == ROWS
     benchmark.extra_info.update(bytes=tree.nbytes)
 
 
+@IN_INDEX_GROUP
 def test_build_sketches(benchmark: Any, rows: RowDigests) -> None:
-    sketches = benchmark.pedantic(SketchBank.build, (rows, 1), rounds=7, warmup_rounds=1)
+    sketches = benchmark.pedantic(build_sketches, (rows,), rounds=7, warmup_rounds=1)
     benchmark.extra_info.update(bytes=sketches.nbytes)
 
 
+@IN_INDEX_GROUP
 def test_update_both(benchmark: Any, rows: RowDigests) -> None:
-    tree, sketches = HashTree.build(rows), SketchBank.build(rows, 1)
+    tree, sketches = HashTree.build(rows), build_sketches(rows)
     changes = generate_rows(2 * BATCH_ROWS, seed=4)
     tokens, signs = np.repeat(changes.tokens[:BATCH_ROWS], 2), np.tile(np.array([-1, 1], np.int8), BATCH_ROWS)
 
@@ -94,8 +111,9 @@ def test_update_both(benchmark: Any, rows: RowDigests) -> None:
     assert tree.root.count == ROWS
 
 
+@IN_INDEX_GROUP
 def test_copy_both(benchmark: Any, rows: RowDigests) -> None:
-    tree, sketches = HashTree.build(rows), SketchBank.build(rows, 1)
+    tree, sketches = HashTree.build(rows), build_sketches(rows)
     benchmark(lambda: (tree.copy(), sketches.copy_tokens(ALL_TOKENS)))
 
 
@@ -104,7 +122,7 @@ def measure(pytest_arguments: list[str]) -> list[Json]:
     with tempfile.TemporaryDirectory(prefix="benchmark-") as directory:
         results = Path(directory) / "results.json"
         command = [sys.executable, "-m", "pytest", __file__, "--benchmark-only", "-q", "-p", "no:randomly"]
-        command += ["--benchmark-timer=time.process_time", "--benchmark-columns=median,rounds"]
+        command += ["-k", "not exchange"]
         command += [f"--benchmark-json={results}", *pytest_arguments]
         # pytest-benchmark disables itself if it detects an xdist worker, as it would when called from the tests.
         environment = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_XDIST")}

@@ -10,7 +10,6 @@ nodes. For gossiper, that is the first SYN, encoding, validation and all of ``Go
 
 from __future__ import annotations
 
-import gc
 import json
 import statistics
 import tempfile
@@ -22,40 +21,34 @@ from typing import Final
 
 from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST, Peer, skip_if_unavailable
 from benchmarks.support.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
-from benchmarks.support.engines import MODES, MONITORS, EnginePair
-from benchmarks.support.states import Difference, build_snapshot
+from benchmarks.support.engines import MODES, MONITORS, REPETITIONS, EnginePair, count_bytes
+from benchmarks.support.states import Cluster, Difference, build_snapshot
 
 #: The program for chitchat passes the heartbeats in one datagram, which limits the size of the cluster.
 OTHER_PEERS_ENDPOINTS_MAX: Final = 1000
-#: An exchange is repeated for this much CPU time, including its setup, within the range of repetitions.
-SAMPLE_SECONDS: Final = 0.5
-REPETITIONS_MIN: Final = 3
-REPETITIONS_MAX: Final = 300
+#: An exchange among more members than this takes seconds, so it is repeated less often.
+LARGE_CLUSTER_MEMBERS: Final = 1000
+LARGE_CLUSTER_REPETITIONS: Final = 3
 FOOTNOTE: Final = "† Not like with like: monitors do not gossip heartbeats, so these nodes have nothing to exchange."
 
 
 def measure_gossiper(snapshot: Json, failure_detection: str) -> Json:
     """Return the bytes, the calls and the median CPU time with which the nodes of ``snapshot`` synchronize."""
     pair = EnginePair(snapshot, failure_detection)
-    pair.synchronize()  # The nodes of a running cluster have met before, so equal ones send only a checksum.
-    pair.load(snapshot)
-    messages = pair.synchronize()
-    assert pair.is_converged()
-    gc.collect()
-    times: list[float] = []
-    end_time = time.process_time() + SAMPLE_SECONDS
-    while len(times) < REPETITIONS_MIN or (len(times) < REPETITIONS_MAX and time.process_time() < end_time):
+    messages, times = pair.warm_up(snapshot), []
+    is_large = len(snapshot["a"]["view"]) > LARGE_CLUSTER_MEMBERS
+    for _ in range(LARGE_CLUSTER_REPETITIONS if is_large else REPETITIONS):
         pair.load(snapshot)
         start_time = time.process_time()
         pair.synchronize()
         times.append(time.process_time() - start_time)
-    return {"bytes": sum(map(len, messages)), "calls": len(messages) // 2, "cpu_us": statistics.median(times) * 1e6}
+    return {"bytes": count_bytes(messages), "calls": len(messages) // 2, "cpu_us": statistics.median(times) * 1e6}
 
 
 def measure_case(endpoints: int, difference: Difference, peers: list[Peer], path: Path) -> dict[str, Json]:
     """Return the cost of one case for gossiper's modes and for ``peers``, by title. ``path`` is a scratch file."""
     log_progress(f"{endpoints:,} endpoints, {difference}")
-    snapshot = build_snapshot(endpoints, difference)
+    snapshot = build_snapshot(Cluster(endpoints), difference)
     path.write_text(json.dumps(snapshot))
     costs = {title: measure_gossiper(snapshot, mode) for title, mode in MODES.items()}
     for peer in peers:

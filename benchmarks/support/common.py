@@ -32,7 +32,10 @@ def create_parser(doc: str | None) -> argparse.ArgumentParser:
 
 def parse_numbers(text: str) -> list[int]:
     """Parse a comma-separated list of integers, for use as an argparse ``type``."""
-    return [int(part) for part in text.split(",")]
+    try:
+        return [int(part) for part in text.split(",")]
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"expected whole numbers separated by commas, got {text!r}") from None
 
 
 def report_skip(name: str, reason: object) -> None:

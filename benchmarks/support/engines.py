@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import gzip
 from collections.abc import Sequence
+from dataclasses import dataclass
 from random import Random
 from typing import Final
 
@@ -35,6 +37,21 @@ HEARTBEATS: Final = "gossiper, heartbeats"
 MODES: Final = {MONITORS: "monitors", HEARTBEATS: "heartbeats"}
 #: The number of messages after which two nodes count as unable to agree.
 MESSAGES_MAX: Final = 2000
+#: The timed repetitions of an exchange. With few, the median can include a full pass of the garbage collector.
+REPETITIONS: Final = 21
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """An encoded message. Its kind is "syn", "ack", "ack2", or "receipt" for the reply to an Ack2."""
+
+    kind: str
+    data: bytes
+
+
+def count_bytes(messages: Sequence[Message]) -> int:
+    """Return the total size of ``messages`` before compression."""
+    return sum(len(message.data) for message in messages)
 
 
 def create_engine(
@@ -103,9 +120,18 @@ class EnginePair:
             for entry in snapshot[side]["view"]:
                 overwrite_state(engine.state.table, parse_state(entry))
 
-    def synchronize(self) -> list[bytes]:
+    def warm_up(self, snapshot: Json) -> list[Message]:
+        """Prepare the timing of an exchange that starts from ``snapshot``, and return the messages of that exchange."""
+        self.synchronize()  # The nodes of a running cluster have met before, so equal ones send only a checksum.
+        self.load(snapshot)
+        messages = self.synchronize()
+        assert self.is_converged()
+        gc.collect()
+        return messages
+
+    def synchronize(self) -> list[Message]:
         """Exchange messages until the checksums are equal, and return each encoded request and its reply."""
-        messages: list[bytes] = []
+        messages: list[Message] = []
         requests: list[Request] = [self._exchange.build_short_syn()]
         while requests:
             assert len(messages) < MESSAGES_MAX, "the nodes do not converge"
@@ -117,14 +143,16 @@ class EnginePair:
                 requests.append(self._exchange.build_short_syn())
         return messages
 
-    def _call(self, request: Request) -> tuple[list[bytes], list[Request]]:
+    def _call(self, request: Request) -> tuple[list[Message], list[Request]]:
         """Make one call. Return its messages, and the requests with which the initiator continues the exchange."""
         data = codec.encode(request)
         effects = self._responder.handle(RequestReceived(codec.DECODERS[codec.KINDS[type(request)]](data)), self._now)
         reply_data = codec.encode(next(effect.reply for effect in effects if isinstance(effect, SendReply)))
         event = ReplyReceived(self._responder.state.endpoint, request, codec.decode_reply_to(request, reply_data))
         sent = [effect.request for effect in self._initiator.handle(event, self._now) if isinstance(effect, Send)]
-        return [data, reply_data], [x for x in sent if isinstance(x, GossipDigestSyn | GossipDigestAck2)]
+        kind, reply_kind = ("syn", "ack") if isinstance(request, GossipDigestSyn) else ("ack2", "receipt")
+        messages = [Message(kind, data), Message(reply_kind, reply_data)]
+        return messages, [x for x in sent if isinstance(x, GossipDigestSyn | GossipDigestAck2)]
 
     def is_converged(self) -> bool:
         """Return True if both nodes have the same digests. Those include heartbeats only if they are gossiped."""

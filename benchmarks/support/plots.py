@@ -80,11 +80,11 @@ def draw_digests(path: Path, cases: list[Json]) -> None:
             _draw_lines(axes, group_by_peer(selected, "members", "bytes"), suffix=", before gzip", linestyle=":")
             _format_axes(axes, series, f"{scenario}\n({unit})", "Members", is_bytes=True)
         title = (
-            "gossiper sends the size after gzip, and Cassandra the size before.\n"
+            "gossiper compresses large messages. Cassandra does not compress within a data center.\n"
             "With monitors, the default, heartbeats are streamed to one peer instead of gossiped."
         )
         figure.legend(
-            *figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=2, title=title, frameon=False
+            *axes.get_legend_handles_labels(), loc="outside lower center", ncols=2, title=title, frameon=False
         )
 
 

@@ -1,7 +1,8 @@
 """Snapshots of two nodes just before they gossip, used as input for every library.
 
-Every node has published seven values at startup and LOAD later. Uptimes are up to 30 days, because a new cluster has
-smaller numbers, which take fewer bytes.
+Every node has published seven values at startup and LOAD later. The members are irregular, like real ones, because
+regular addresses and equal ages would favor an encoding of differences. They exist only in engines without sockets:
+never give their addresses to a running node, which would dial them.
 
 A model decides how far each node's view lags behind. In every second, each member exchanges everything with one random
 peer, after which both have the newer state of each endpoint. No message is lost, no change is pushed, and the
@@ -15,14 +16,17 @@ clock), and the nodes ``a`` and ``b``, each with an ``endpoint`` and a ``view``.
 
 from __future__ import annotations
 
+import ipaddress
 import json
+import math
+import string
 import sys
 import uuid
 from collections.abc import Iterator
 from enum import StrEnum
 from functools import lru_cache
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,7 +41,23 @@ INTERVAL_MS: Final = 1000
 WARM_UP_ROUNDS: Final = 30
 #: The number of exchanges that are recorded after that.
 RECORDED_EXCHANGES: Final = 400
-AGE_SECONDS: Final = (3_600, 30 * 86_400)
+#: The shortest and the longest uptime. Each order of magnitude between them is equally likely.
+AGE_SECONDS: Final = (200, 365 * 86_400)
+#: The share of the members whose clock is wrong, and the largest error.
+SKEWED_SHARE: Final = 0.2
+SKEW_SECONDS_MAX: Final = 300
+#: The length of LOAD in Cassandra, for a node with a few hundred gigabytes.
+LOAD_BYTES: Final = 14
+#: The description of each kind of address, by its name on the command line.
+ADDRESSES: Final = {"ipv4": "IPv4 addresses", "ipv6": "IPv6 addresses", "dns": "DNS names"}
+
+
+class Cluster(NamedTuple):
+    """The number of members, their kind of address, and the size of the value that each of them changes."""
+
+    members: int
+    addresses: str = "ipv4"
+    value_bytes: int = LOAD_BYTES
 
 
 class Difference(StrEnum):
@@ -52,9 +72,9 @@ class Difference(StrEnum):
     """Each node has a newer value of half of the members."""
 
 
-def build_snapshot(endpoints: int, difference: Difference = Difference.HEARTBEATS) -> Json:
+def build_snapshot(cluster: Cluster, difference: Difference = Difference.HEARTBEATS) -> Json:
     """Return the cluster views of two nodes. The same arguments always produce the same snapshot."""
-    (snapshot,) = build_steady_snapshots(endpoints, count=1)
+    (snapshot,) = build_steady_snapshots(cluster, count=1)
     if difference is Difference.HEARTBEATS:
         return snapshot
     owners = {snapshot[side]["endpoint"]: side for side in "ab"}
@@ -69,7 +89,7 @@ def build_snapshot(endpoints: int, difference: Difference = Difference.HEARTBEAT
 
     def change(entry: Json) -> Json:
         heartbeat = entry["heartbeat"] + 1
-        return _publish_load(entry | {"heartbeat": heartbeat}, heartbeat)
+        return _publish_load(entry | {"heartbeat": heartbeat}, heartbeat, cluster.value_bytes)
 
     def build_side(side: str) -> Json:
         view = [change(entry) if holders.get(entry["endpoint"]) == side else entry for entry in entries]
@@ -78,38 +98,39 @@ def build_snapshot(endpoints: int, difference: Difference = Difference.HEARTBEAT
     return snapshot | {side: build_side(side) for side in "ab"}
 
 
-def build_join_snapshot(endpoints: int) -> Json:
+def build_join_snapshot(cluster: Cluster) -> Json:
     """Return the views of a newcomer ``a``, which knows only itself, and of a seed ``b``, which knows all members."""
-    snapshot = build_snapshot(endpoints, Difference.NONE)
+    snapshot = build_snapshot(cluster, Difference.NONE)
     newcomer = snapshot["a"]
     view = [entry for entry in newcomer["view"] if entry["endpoint"] == newcomer["endpoint"]]
     return snapshot | {"a": newcomer | {"view": view}}
 
 
-def build_restart_snapshot(endpoints: int) -> Json:
+def build_restart_snapshot(cluster: Cluster) -> Json:
     """Return two views that are equal, except that only ``a`` knows that a third member restarted two seconds ago."""
-    snapshot = build_snapshot(endpoints, Difference.NONE)
+    snapshot = build_snapshot(cluster, Difference.NONE)
     owners, view = {snapshot[side]["endpoint"] for side in "ab"}, list(snapshot["a"]["view"])
     index = next(index for index, entry in enumerate(view) if entry["endpoint"] not in owners)
     version = version_of(1, 0)
     values = [value | {"version": version} for value in view[index]["values"]]
-    restart = {"generation": EPOCH_SECONDS - 2, "heartbeat": 2, "states_version": version, "values": values}
+    generation = view[index]["generation"] + view[index]["heartbeat"] - 2  # By the member's own clock.
+    restart = {"generation": generation, "heartbeat": 2, "states_version": version, "values": values}
     view[index] = view[index] | restart
     return snapshot | {"a": snapshot["a"] | {"view": view}}
 
 
 def build_steady_snapshots(
-    endpoints: int, *, count: int, change_seconds: int | None = None, neighbor_count: int | None = None
+    cluster: Cluster, *, count: int, change_seconds: int | None = None, neighbor_count: int | None = None
 ) -> Iterator[Json]:
     """Yield ``count`` snapshots that together represent the exchanges of the model, from small to large differences.
 
     Args:
-        endpoints: The size of the cluster.
+        cluster: The members that both nodes know.
         count: The number of snapshots. Each is the median of an equal share of the recorded exchanges.
         change_seconds: The period at which every member publishes LOAD, or None if no value changes.
         neighbor_count: The number of fixed peers from which a member chooses, or None if it chooses from all.
     """
-    members, exchanges, rng = _build_members(endpoints), _record_exchanges(endpoints, neighbor_count), Random(1)
+    members, exchanges, rng = _build_members(cluster), _record_exchanges(cluster.members, neighbor_count), Random(1)
     for number in range(count):
         phases = [rng.randrange(change_seconds or 1) for _ in members]
         snapshot: Json = {"cluster_name": "simulation", "as_of_ms": 1000 * EPOCH_SECONDS}
@@ -120,22 +141,24 @@ def build_steady_snapshots(
                 heartbeat = member["heartbeat"] - lag
                 entry = member | {"heartbeat": heartbeat}
                 if change_seconds is not None:
-                    entry = _publish_load(entry, heartbeat - (heartbeat - phase) % change_seconds)
+                    # A young member may not have published since its start.
+                    tick = max(1, heartbeat - (heartbeat - phase) % change_seconds)
+                    entry = _publish_load(entry, tick, cluster.value_bytes)
                 entries.append(entry)
             snapshot[side] = {"endpoint": owner["endpoint"], "view": entries}
         yield snapshot
 
 
-def _publish_load(entry: Json, tick: int) -> Json:
+def _publish_load(entry: Json, tick: int, value_bytes: int) -> Json:
     """Return the entry of a view with the LOAD that its owner has published at ``tick``."""
-    version, load = version_of(tick, 0), draw_load(Random(entry["generation"] * tick))
+    version, load = version_of(tick, 0), draw_load(Random(entry["generation"] * tick), value_bytes)
     values = [*entry["values"][:-1], {"key": "LOAD", "version": version, "value": load}]
     return entry | {"states_version": version, "values": values}
 
 
-def draw_load(rng: Random) -> str:
-    """Return a value of LOAD, which is a number of bytes as Cassandra publishes it."""
-    return f"{rng.uniform(1e9, 9e11):.1f}"
+def draw_load(rng: Random, value_bytes: int = LOAD_BYTES) -> str:
+    """Return a value of LOAD. It consists of random digits, which gzip reduces to about half."""
+    return "".join(rng.choices(string.digits, k=value_bytes))
 
 
 def parse_state(entry: Json) -> EndpointState:
@@ -146,17 +169,31 @@ def parse_state(entry: Json) -> EndpointState:
     )
 
 
+def _draw_endpoint(addresses: str, rng: Random) -> str:
+    """Return an endpoint that a pod could have in a large Kubernetes cluster."""
+    if addresses == "ipv4":
+        return f"10.{rng.randrange(240, 248)}.{rng.randrange(256)}.{rng.randrange(2, 255)}:7000"
+    if addresses == "ipv6":
+        return f"[{ipaddress.IPv6Address(0x20010DB8 << 96 | rng.getrandbits(18) << 48 | rng.getrandbits(16))}]:7000"
+    suffix = "".join(rng.choices(string.ascii_lowercase, k=5))
+    return f"shop-7d9f8c6b5d-{suffix}.shop.production.svc.cluster.local:7000"
+
+
 @lru_cache(maxsize=1)
-def _build_members(endpoints: int) -> list[Json]:
+def _build_members(cluster: Cluster) -> list[Json]:
     """Return each member's own entry, in the order of the addresses. Each has published LOAD about 30 s ago."""
+    rng, endpoints = Random("1/endpoints"), set[str]()
+    while len(endpoints) < cluster.members:
+        endpoints.add(_draw_endpoint(cluster.addresses, rng))
     rng, members = Random("1/members"), []
-    for node in range(endpoints):
-        name, age = f"10.{node >> 8 & 255}.{node & 255}.{node % 250 + 1}:7000", rng.randrange(*AGE_SECONDS)
+    for node, name in enumerate(sorted(endpoints)):
+        age = round(math.exp(rng.uniform(*map(math.log, AGE_SECONDS))))
+        skew = rng.randint(-SKEW_SECONDS_MAX, SKEW_SECONDS_MAX) if rng.random() < SKEWED_SHARE else 0
         # A generation is a whole second, so a heartbeat may be one tick behind what the clock predicts.
-        generation = EPOCH_SECONDS - age - rng.randrange(2)
+        generation = EPOCH_SECONDS + skew - age - rng.randrange(2)
         entry = {"endpoint": name, "generation": generation, "heartbeat": age, "values": build_values(node, name, rng)}
-        members.append(_publish_load(entry, age - rng.randrange(25, 45)))
-    return sorted(members, key=lambda entry: entry["endpoint"])
+        members.append(_publish_load(entry, age - rng.randrange(25, 45), cluster.value_bytes))
+    return members
 
 
 @lru_cache(maxsize=2)
@@ -203,4 +240,4 @@ def build_values(node: int, name: str, rng: Random) -> list[Json]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(build_snapshot(int(sys.argv[1]))))
+    print(json.dumps(build_snapshot(Cluster(int(sys.argv[1])))))

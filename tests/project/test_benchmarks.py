@@ -25,9 +25,9 @@ from benchmarks.membership import detection, detector_quality, processes
 from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST
 from benchmarks.support import process_cluster
 from benchmarks.support.common import RESULTS, ROOT, print_result, read_cpu_seconds
-from benchmarks.support.engines import HEARTBEATS, MODES, MONITORS, EnginePair, count_sent_bytes
+from benchmarks.support.engines import HEARTBEATS, MODES, MONITORS, EnginePair, count_bytes, count_sent_bytes
 from benchmarks.support.members import imitate_cassandra
-from benchmarks.support.states import Difference, build_snapshot
+from benchmarks.support.states import ADDRESSES, Cluster, Difference, build_snapshot
 from gossiper.testing import run as run_virtual
 
 #: The deadline of a benchmark. One that takes 20 s alone has taken 100 s beside tests that run many processes.
@@ -109,36 +109,36 @@ def test_exchange_counts_every_round_trip_in_both_modes() -> None:
     ],
 )
 def test_exchange_of_a_thousand_members_stays_small(mode: str, difference: Difference, bytes_max: int) -> None:
-    pair = EnginePair(build_snapshot(1000, Difference.NONE), mode)
+    pair = EnginePair(build_snapshot(Cluster(1000), Difference.NONE), mode)
     pair.synchronize()  # The nodes of a running cluster have met before.
-    pair.load(build_snapshot(1000, difference))
+    pair.load(build_snapshot(Cluster(1000), difference))
     assert pair.is_converged() == (difference is Difference.NONE)
-    assert sum(map(len, pair.synchronize())) <= bytes_max
+    assert count_bytes(pair.synchronize()) <= bytes_max
     assert pair.is_converged()
 
 
-def load_stored_digests() -> dict[tuple[str, int, str], dict[str, Any]]:
+def load_stored_digests(addresses: str = "ipv4") -> dict[tuple[str, int, str], dict[str, Any]]:
     cases = json.loads(RESULTS.read_text())["digests"]["cases"]
-    return {(case["scenario"], case["members"], case["peer"]): case for case in cases}
+    return {(case["scenario"], case["members"], case["peer"]): case for case in cases if case["addresses"] == addresses}
 
 
 @pytest.mark.parametrize("title", MODES)
 @pytest.mark.parametrize("members", [100, 1000, 10_000])
 def test_different_nodes_send_no_more_than_cassandra(members: int, title: str) -> None:
-    pair = EnginePair(build_snapshot(members, Difference.ALL_VALUES), MODES[title])
-    sent_bytes = sum(map(count_sent_bytes, pair.synchronize()))
+    pair = EnginePair(build_snapshot(Cluster(members), Difference.ALL_VALUES), MODES[title])
+    sent_bytes = sum(count_sent_bytes(message.data) for message in pair.synchronize())
     assert pair.is_converged()
     assert sent_bytes <= load_stored_digests()["All members differ", members, CASSANDRA.title]["bytes"]
 
 
 #: The most bytes before and after gzip that 1,000 members with monitors may take, by scenario.
 BYTES_MAX = {
-    "A change every 60 s": (2_300, 2_000),
+    "A change every 60 s": (2_500, 2_300),
     "A change every 10 s": (5_000, 3_700),
     "Idle": (80, 80),
     "All members differ": (35_000, 22_000),
     "A join": (160_000, 60_000),
-    "One member restarted": (10_000, 7_000),
+    "One member restarted": (10_000, 8_700),
 }
 
 
@@ -146,7 +146,7 @@ BYTES_MAX = {
     "scenario", [*digests.list_scenarios([60, 10]), *digests.MEMBERSHIP_SCENARIOS], ids=lambda scenario: scenario.title
 )
 def test_thousand_members_stay_within_their_byte_budget(scenario: digests.Scenario) -> None:
-    (case,) = digests.measure_gossiper([scenario], 1000, MONITORS)
+    (case,) = digests.measure_gossiper([scenario], Cluster(1000), MONITORS)
     bytes_max, gzip_bytes_max = BYTES_MAX[scenario.title]
     assert case["bytes"] <= bytes_max
     assert case["gzip_bytes"] <= gzip_bytes_max
@@ -156,7 +156,7 @@ def test_thousand_members_stay_within_their_byte_budget(scenario: digests.Scenar
 @pytest.mark.parametrize("members", [10, 100, 1000])
 def test_fixed_members_send_less_than_cassandra_before_and_after_gzip(members: int, title: str) -> None:
     stored = load_stored_digests()
-    for case in digests.measure_gossiper(digests.list_scenarios([60, 10]), members, title):
+    for case in digests.measure_gossiper(digests.list_scenarios([60, 10]), Cluster(members), title):
         cassandra = stored[case["scenario"], members, CASSANDRA.title]
         assert case["bytes"] < cassandra["bytes"], case["scenario"]
         assert case["gzip_bytes"] < cassandra["gzip_bytes"], case["scenario"]
@@ -169,27 +169,85 @@ def test_joining_ten_thousand_members_takes_bytes_in_proportion(monkeypatch: pyt
     assert large["join_gzip_mb"] <= 1.5
 
 
+def run_digests_without_java(*arguments: str) -> str:
+    command = [sys.executable, "-m", "benchmarks.gossip.digests", *arguments]
+    return subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PATH": "/nonexistent"}, text=True)
+
+
 def test_digests_without_java_show_marked_records_and_draw_a_plot(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "benchmarks.gossip.digests", "--members=10,20", f"--plot={tmp_path / 'plot.svg'}"]
-    environment = os.environ | {"PATH": str(tmp_path)}
-    output = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True).stdout
+    output = run_digests_without_java("--members=10,20", "--all-tables", f"--plot={tmp_path / 'plot.svg'}")
     assert len(re.findall(r"Cassandra.*recorded .*→.*\| +- \|", output)) == 6
-    assert output.startswith("**A change every 60 s")
-    assert re.search(r"(?s)IP bytes.*memberlist.*reaches all", output)
+    assert "6 of the 12" in " ".join(output.split())
     assert "recorded" in (tmp_path / "plot.svg").read_text()
 
 
-def test_stored_digests_are_those_of_this_code() -> None:
+def test_default_digests_fit_a_screen_and_conclude_from_their_figures() -> None:
+    output = run_digests_without_java()
+    assert len(output.splitlines()) <= 36
+    _machine, _assumptions, table, _legend, conclusion = output.split("\n\n")
+    titles, _, *lines = table.splitlines()
+    assert ("recorded" in titles, max(map(len, lines)) <= 100) == (True, True)
+    rows = [[int(re.sub(r"\D", "", cell)) for cell in line.split()[-8:]] for line in lines]
+    assert f"{sum(row[3] < row[7] for row in rows)} of 18" in conclusion
+    assert rows[-1][4] == 61 + 15 * 1000, "Cassandra's digest has an address, a port and two integers"
+    assert all(sum(row[4:7]) == pytest.approx(row[7], abs=2) for row in rows)
+
+
+def test_records_of_another_value_size_are_not_shown() -> None:
+    cases = json.loads(run_digests_without_java("--members=10", "--value-bytes=1000", "--json"))["cases"]
+    assert {case["peer"] for case in cases} == {MONITORS}
+    (case,) = (case for case in cases if case["scenario"] == digests.ALL_DIFFER.title)
+    syn, ack, ack2 = (case[kind]["bytes"] for kind in ("syn", "ack", "ack2"))
+    assert (syn // 1000, ack // 1000, ack2 // 1000) == (0, 5, 5), "each node has half of the newer values"
+    assert syn + ack + ack2 == case["bytes"] - 2, "the rest is the receipt"
+
+
+def test_dns_names_lose_to_cassandra_before_gzip() -> None:
+    (case,) = digests.measure_gossiper([digests.RESTART], Cluster(1000, "dns"), MONITORS)
+    cassandra = load_stored_digests("dns")[digests.RESTART.title, 1000, CASSANDRA.title]
+    assert case["gzip_bytes"] < cassandra["bytes"] < case["bytes"]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "--members=ten",
+        "--members=1",
+        "--change-seconds=0.5",
+        "--value-bytes=0",
+        "--value-bytes=16000 --members=2000",
+        "--addresses=ipv5",
+        "--plot=plot.gif",
+        "--plot=/dev/null/plot.svg",
+    ],
+)
+def test_invalid_cluster_gets_one_error(arguments: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        digests.parse_options(arguments.split())
+    _usage, error = capsys.readouterr().err.splitlines()
+    assert arguments.partition("=")[0] in error
+
+
+def test_pytest_shows_members_and_bytes_beside_the_times() -> None:
+    command = [sys.executable, "-m", "pytest", "benchmarks", "-k", "10-equal"]
+    environment = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_")}
+    output = subprocess.check_output(command, cwd=ROOT, env=environment, text=True)
+    assert re.search(r"10 members, +\d+ bytes: equal +\d", output)
+
+
+@pytest.mark.parametrize("addresses", ADDRESSES)
+def test_stored_digests_are_those_of_this_code(addresses: str) -> None:
     """Cassandra's recorded figures are comparable only as long as the snapshots stay the same."""
-    stored, scenarios = load_stored_digests(), [*digests.list_scenarios([60, 10]), *digests.MEMBERSHIP_SCENARIOS]
+    stored = load_stored_digests(addresses)
+    scenarios = [*digests.list_scenarios([60, 10]), *digests.MEMBERSHIP_SCENARIOS]
     for title in MODES:
-        for case in digests.measure_gossiper(scenarios, 100, title):
+        for case in digests.measure_gossiper(scenarios, Cluster(100, addresses), title):
             assert case["bytes"] == stored[case["scenario"], 100, title]["bytes"]
 
 
 @pytest.mark.parametrize(("title", "variant"), [(MONITORS, "monitors, LOAD"), (HEARTBEATS, "heartbeats, LOAD")])
 def test_model_of_steady_changes_agrees_with_complete_members(title: str, variant: str) -> None:
-    (modelled,) = digests.measure_gossiper(digests.list_scenarios([10])[:1], 30, title)
+    (modelled,) = digests.measure_gossiper(digests.list_scenarios([10])[:1], Cluster(30), title)
     measured = run_virtual(steady_changes.measure(30, 10, variant))
     assert modelled["bytes"] == pytest.approx(measured["bytes"], rel=0.2)
     assert 1 < measured["median_seconds"] <= measured["max_seconds"] < 20
@@ -230,9 +288,9 @@ def test_store_serves_the_load_generator(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_exchange_phi_and_tree_are_timed() -> None:
-    cases = run_benchmark("algorithms", "-k", "equal or phi or build_tree")["cases"]
-    assert [case["microseconds"] > 0 for case in cases] == [True] * 3
+def test_phi_and_tree_are_timed() -> None:
+    cases = run_benchmark("algorithms", "-k", "phi or build_tree")["cases"]
+    assert [case["microseconds"] > 0 for case in cases] == [True] * 2
 
 
 def test_repair_streams_only_differing_rows() -> None:

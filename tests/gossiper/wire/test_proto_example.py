@@ -60,8 +60,8 @@ def test_engines_send_the_messages_of_the_example() -> None:
         "monitors",
     )
     *messages, _receipt = pair.synchronize()
-    for data, expected in zip(messages, parse_messages(), strict=True):
-        sent = type(expected).FromString(data)
+    for message, expected in zip(messages, parse_messages(), strict=True):
+        sent = type(expected).FromString(message.data)
         sent.ClearField("sender")
         assert sent == expected
     assert pair.is_converged()
