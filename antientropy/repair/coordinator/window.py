@@ -5,7 +5,7 @@ application's database it is random, and makes every commit rewrite pages all ov
 
 1. A window is bounded in rows, in bytes and in age, so that it takes little memory and a throttled repair progresses.
 2. The first window is one chunk. Each further one has as many rows as the store has been merging in a few seconds. A
-   repair reports no progress while a window is merged, so that of a slow store would otherwise seem to hang.
+   repair reports no progress while a window is merged, so with a larger window, a slow store would seem to hang.
 3. A chunk that does not follow the previous one starts a new window, because ``merge`` must not get a key twice.
 
 The receiver of a Push call has no window, because its sender gives up unless the chunks are read steadily.
