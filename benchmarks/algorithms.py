@@ -4,7 +4,7 @@ Usage: ``pytest benchmarks``, or ``python -m benchmarks.algorithms [--json]`` fo
 because ``benchmarks.gossip.exchange`` times it in the same way, beside other libraries. All times are CPU times.
 
 The detector has a full history. The store has 1,000,000 rows: ``build`` indexes it from scratch, ``update`` applies a
-batch of 1,000 writes, and ``copy`` takes the snapshot that a repair needs, which shares the sketches.
+batch of 1,000 writes, and ``copy`` takes the snapshot that a repair needs, followed by one write.
 """
 
 from __future__ import annotations
@@ -114,7 +114,13 @@ def test_update_both(benchmark: Any, rows: RowDigests) -> None:
 @IN_INDEX_GROUP
 def test_copy_both(benchmark: Any, rows: RowDigests) -> None:
     tree, sketches = HashTree.build(rows), build_sketches(rows)
-    benchmark(lambda: (tree.copy(), sketches.copy_tokens(ALL_TOKENS)))
+
+    def copy_and_write() -> object:
+        snapshot = tree.copy(), sketches.copy_tokens(ALL_TOKENS)
+        sketches.apply_changes(rows.tokens[:1], rows.versions[:1], None)  # Until a write, the sketches are shared.
+        return snapshot
+
+    benchmark(copy_and_write)
 
 
 def measure(pytest_arguments: list[str]) -> list[Json]:

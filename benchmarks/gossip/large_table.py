@@ -28,7 +28,7 @@ from unittest import mock
 
 from benchmarks.support.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
 from benchmarks.support.engines import CLUSTER_NAME, add_members, count_sent_bytes, create_engine
-from benchmarks.support.states import AGE_SECONDS, INTERVAL_MS, build_values
+from benchmarks.support.states import INTERVAL_MS, build_values, draw_age_seconds
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.core.model.effects import Send, SendReply
 from gossiper.core.model.messages import (
@@ -186,7 +186,7 @@ class _OtherMembers:
 
 
 def _build_state(number: int, endpoint: str, now: Now, rng: Random) -> EndpointState:
-    age = rng.randrange(*AGE_SECONDS)
+    age = draw_age_seconds(rng)
     entries = build_values(number, endpoint, rng)
     values = tuple((entry["key"], VersionedValue(entry["version"], entry["value"])) for entry in entries)
     return EndpointState(endpoint, int(now.wall) - age, INTERVAL_MS, age, 0, entries[-1]["version"], values)

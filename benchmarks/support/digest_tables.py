@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import statistics
 import textwrap
+from random import Random
 from typing import Final
 
 from benchmarks.peers import CASSANDRA
 from benchmarks.support.common import Json, format_compression, format_table
 from benchmarks.support.engines import MODES, MONITORS
-from benchmarks.support.states import ADDRESSES, SKEWED_SHARE
+from benchmarks.support.states import ADDRESSES, SKEWED_SHARE, draw_endpoint
 from gossiper.core.exchange.rounds import IDLE_ROUNDS
 from gossiper.transport.grpc import COMPRESSION_THRESHOLD_BYTES
 
@@ -19,8 +21,9 @@ LINE_CHARACTERS: Final = 100
 
 SUMMARY_LEGEND: Final = f"""\
 Bytes as sent, without transport headers. Only gossiper compresses (gzip, from {COMPRESSION_THRESHOLD_BYTES} bytes).
-Syn, Ack and Ack2 are means per exchange. A total with /s is modelled per member and second: it adds gossiper's
-heartbeats, and its idle members gossip only every {IDLE_ROUNDS} s. Its totals include the reply to an Ack2."""
+Syn, Ack and Ack2 add up all such messages until two nodes agree. A total with /s is per member and second, at
+one exchange per second (idle gossiper: one in {IDLE_ROUNDS} s). gossiper's totals include the reply to an Ack2, and
+the heartbeats, which it streams to one peer instead of gossiping them."""
 LEGEND: Final = f"""\
 Each cell gives the payload before → after gzip, without the headers of gRPC, TLS, TCP and IP. gossiper compresses
 messages of {COMPRESSION_THRESHOLD_BYTES} bytes or more. Cassandra does not compress within a data center, so its second
@@ -58,7 +61,9 @@ def format_summary(cases: list[Json], addresses: str) -> str:
         f"A member has seven fixed values, and one of {cases[0]['value_bytes']:,} bytes (random digits) that changes."
     )
     if addresses == "dns":
-        assumptions += " The names have 55 characters. Cassandra gossips IPv4 addresses instead."
+        assumptions += f" A name looks like {draw_endpoint('dns', Random(1))}. Cassandra gossips IPv4 addresses."
+    else:
+        assumptions += " DNS names cost gossiper more: try --addresses dns."
     conclusion = _format_conclusion([(ours[key], theirs[key]) for key in theirs], len(ours))
     return "\n\n".join([_wrap(assumptions), table, _wrap(SUMMARY_LEGEND), _wrap(conclusion)])
 
@@ -95,10 +100,12 @@ def _format_conclusion(pairs: list[tuple[Json, Json]], case_count: int) -> str:
             return sum(ours[our_key] < theirs[their_key] for ours, theirs in pairs)
 
         ratios = sorted((x["gzip_bytes"] / y["bytes"], x["scenario"].lower(), x["members"]) for x, y in pairs)
-        best, worst = (f"{ratio:.1%} ({name}, {size:,} members)" for ratio, name, size in (ratios[0], ratios[-1]))
+        median_ratio = statistics.median(ratio for ratio, _, _ in ratios)
+        worst_ratio, scenario, members = ratios[-1]
         sentences += [
             f"gossiper sends fewer bytes in {count_wins('gzip_bytes', 'bytes')} of {len(pairs)} cases.",
-            f"It sends between {best} and {worst} of Cassandra's bytes.",
+            f"It sends a median of {median_ratio:.0%} of Cassandra's bytes,",
+            f"and at worst {worst_ratio:.0%} ({scenario}, {members:,} members).",
             f"It would win {count_wins('bytes', 'bytes')} cases if neither compressed,",
             f"and {count_wins('gzip_bytes', 'gzip_bytes')} if both did.",
         ]

@@ -83,8 +83,13 @@ def draw_digests(path: Path, cases: list[Json]) -> None:
             "gossiper compresses large messages. Cassandra does not compress within a data center.\n"
             "With monitors, the default, heartbeats are streamed to one peer instead of gossiped."
         )
+        # Without Java, the first panels can lack Cassandra, so the legend comes from the last.
         figure.legend(
-            *axes.get_legend_handles_labels(), loc="outside lower center", ncols=2, title=title, frameon=False
+            *figure.axes[-1].get_legend_handles_labels(),
+            loc="outside lower center",
+            ncols=2,
+            title=title,
+            frameon=False,
         )
 
 

@@ -41,7 +41,7 @@ INTERVAL_MS: Final = 1000
 WARM_UP_ROUNDS: Final = 30
 #: The number of exchanges that are recorded after that.
 RECORDED_EXCHANGES: Final = 400
-#: The shortest and the longest uptime. Each order of magnitude between them is equally likely.
+#: The shortest and the longest uptime.
 AGE_SECONDS: Final = (200, 365 * 86_400)
 #: The share of the members whose clock is wrong, and the largest error.
 SKEWED_SHARE: Final = 0.2
@@ -169,7 +169,12 @@ def parse_state(entry: Json) -> EndpointState:
     )
 
 
-def _draw_endpoint(addresses: str, rng: Random) -> str:
+def draw_age_seconds(rng: Random) -> int:
+    """Return the uptime of a member. Each order of magnitude is equally likely."""
+    return round(math.exp(rng.uniform(*map(math.log, AGE_SECONDS))))
+
+
+def draw_endpoint(addresses: str, rng: Random) -> str:
     """Return an endpoint that a pod could have in a large Kubernetes cluster."""
     if addresses == "ipv4":
         return f"10.{rng.randrange(240, 248)}.{rng.randrange(256)}.{rng.randrange(2, 255)}:7000"
@@ -184,10 +189,10 @@ def _build_members(cluster: Cluster) -> list[Json]:
     """Return each member's own entry, in the order of the addresses. Each has published LOAD about 30 s ago."""
     rng, endpoints = Random("1/endpoints"), set[str]()
     while len(endpoints) < cluster.members:
-        endpoints.add(_draw_endpoint(cluster.addresses, rng))
+        endpoints.add(draw_endpoint(cluster.addresses, rng))
     rng, members = Random("1/members"), []
     for node, name in enumerate(sorted(endpoints)):
-        age = round(math.exp(rng.uniform(*map(math.log, AGE_SECONDS))))
+        age = draw_age_seconds(rng)
         skew = rng.randint(-SKEW_SECONDS_MAX, SKEW_SECONDS_MAX) if rng.random() < SKEWED_SHARE else 0
         # A generation is a whole second, so a heartbeat may be one tick behind what the clock predicts.
         generation = EPOCH_SECONDS + skew - age - rng.randrange(2)
