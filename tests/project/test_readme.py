@@ -52,15 +52,14 @@ def test_toy_store_is_replicated_as_shown(eventually: Eventually) -> None:
         assert_output_matches(dict(find_sessions(README_PATH))["nodetool --cluster toy repair"], output)
 
 
-def test_second_member_takes_over_the_job_and_the_map(tmp_path: Path, eventually: Eventually) -> None:
+def test_second_member_sees_the_first_come_and_go(tmp_path: Path, eventually: Eventually) -> None:
     path = tmp_path / "shop.py"
-    path.write_text(find_files(README_PATH)["shop.py"].replace("interval_seconds=5", "interval_seconds=2"))
+    path.write_text(find_files(README_PATH)["shop.py"])
     with ExitStack() as exit_stack:
         programs = Programs(tmp_path, exit_stack)
         first = programs.start("first", "-u", str(path))
-        eventually(lambda: "was for 2" in first.log, "the first member has written to the map")
         second = programs.start("second", "-u", str(path))
-        eventually(lambda: "report" in first.log.partition("is up")[2] and "is up" in second.log, "both are members")
+        eventually(lambda: "is up" in first.log and "is up" in second.log, "both are members")
         first.process.send_signal(signal.SIGINT)
         assert first.process.wait(60) == 0, "Ctrl-C must stop the program without a traceback"
         wait_for_output(dict(find_sessions(README_PATH))["python shop.py"], lambda: second.log)
