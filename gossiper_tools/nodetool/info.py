@@ -188,7 +188,7 @@ def format_failuredetector(response: GetFailureDetectorResponse) -> str:
     down = [view for view in measured if message_to_dict(view)["liveness"] == "down"]
     notes = []
     if down:
-        notes.append("an endpoint that is down has the values of its conviction.")
+        notes.append("an endpoint that is down shows the values from when it was marked down.")
     if any(view.phi < response.phi_threshold / 2 for view in down):
         notes.append("a refused connection convicts an endpoint before phi reaches the threshold.")
     if any(view.slack_seconds for view in measured):

@@ -534,7 +534,7 @@ async def test_failuredetector(run: Run) -> None:
         "10.0.0.2:1  0.12   0.3 s    4.5 s (1.5 s slack)  up     10.0.0.1:1",
         "10.0.0.3:1  10.12  4.6 s    4.5 s                down   10.0.0.1:1",
     ]
-    assert [word in notes for word in ("conviction", "slack", "refused", "dash")] == [True, True, False, False]
+    assert [word in notes for word in ("marked down", "slack", "refused", "dash")] == [True, True, False, False]
 
 
 async def test_failuredetector_shows_no_phi_for_endpoints_that_are_left_to_their_monitors(run: Run) -> None:
