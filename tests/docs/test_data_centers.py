@@ -32,7 +32,7 @@ PAGE = "data-centers.md"
 CENTERS = ("east", "west", "north")
 #: The name of each row of the guide's table in the result of the benchmark.
 FIGURE_BY_ROW = {
-    "All members know after": "known_seconds",
+    "All members notice the failure after": "known_seconds",
     "Healthy members convicted in their own center": "convicted_in_own_center",
     "Cluster-wide job without a leader": "cluster_job_no_leader_seconds",
     "Cluster-wide job with two leaders": "cluster_job_two_leaders_seconds",
