@@ -14,6 +14,7 @@ from gossiper.config import GossipConfig
 from gossiper.core.model.endpoints import canonical_endpoint, is_port
 from gossiper.errors import GossipError, LocalStateError
 from gossiper.member.protocol.persistence import MemberFiles, reset_identity
+from gossiper.version import __version__
 from peerkit.cli import (
     CommandGroup,
     configure_logging,
@@ -46,7 +47,7 @@ Examples:
   gossiper tls --help
 """,
 )
-@click.version_option(package_name="gossiper")
+@click.version_option(__version__)
 def gossiper() -> None:
     """Run a standalone cluster member. Use nodetool to inspect a running member."""
 

@@ -18,6 +18,7 @@ import click
 
 from gossiper.core.model.endpoints import canonical_endpoint
 from gossiper.errors import GossipError
+from gossiper.version import __version__
 from gossiper_tools.kvstore.config import CLIENTS_PORT, KvStoreConfig, load_config
 from gossiper_tools.kvstore.devcluster.children import ChildError
 from gossiper_tools.kvstore.errors import KvStoreError
@@ -110,7 +111,7 @@ Exit status:
   130  interrupted
   141  the output pipe was closed""",
 )
-@click.version_option(package_name="gossiper")
+@click.version_option(__version__)
 def kvstore() -> None:
     """A small sharded and replicated key-value store."""
 

@@ -7,6 +7,7 @@ from typing import Final
 
 import click
 
+from gossiper.version import __version__
 from gossiper_tools.nodetool import (
     describecluster,
     gossip,
@@ -116,7 +117,7 @@ _SECTIONS: Final[dict[str, tuple[click.Command, ...]]] = {
     never_suggested=_DISRUPTIVE_COMMANDS,
 )
 @node_options
-@click.version_option(package_name="gossiper")
+@click.version_option(__version__)
 def nodetool() -> None:
     """Inspect a cluster, repair replicas and remove nodes.
 
