@@ -312,7 +312,8 @@ def _format_range_state(entry: ScheduledRange) -> str:
 #: The length at which keys are truncated in the text output. The JSON output contains the full keys.
 _KEY_LENGTH_MAX: Final = 32
 #: The number of faults, and of ranges in each list, that the summary shows without ``--verbose``.
-_FINDINGS_SHOWN_MAX: Final = 8
+#: A repair names ten skipped rows and then counts the rest. A lower limit would hide that count.
+_FINDINGS_SHOWN_MAX: Final = 12
 #: The number of equal parts of the token space.
 _PARTITIONS: Final = 256
 _MODE_TITLES: Final = {

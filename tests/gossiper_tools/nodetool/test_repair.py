@@ -128,7 +128,7 @@ async def test_steps_are_printed_only_on_request(repair: Run) -> None:
 
 
 async def test_summary_names_faults_and_abbreviates_only_without_verbose(repair: Run) -> None:
-    faults = tuple(RepairFault(f"row key{number} is too large", (TokenRange(number, 255),)) for number in range(10))
+    faults = tuple(RepairFault(f"row key{number} is too large", (TokenRange(number, 255),)) for number in range(14))
     final_update = replace(make_final_update(RepairState.PARTIAL, "some failed"), faults=faults, notes=("a note",))
     async with serve_node(FakeRepairService(updates=[final_update])) as port:
         result = await repair(port)
