@@ -4,6 +4,8 @@ The same views of two nodes are loaded into gossiper's engine and into Cassandra
 messages until the nodes agree. Cassandra requires java and mvn, and is downloaded on the first run. Without them, its
 recorded figures are shown. They cover 10, 100, 1,000 and 10,000 members, with the default periods and value size.
 
+In the JSON, gossiper sends `gzip_bytes`, and Cassandra sends `bytes`. "monitors" is gossiper's default mode.
+
 Examples:
     make digests
     make digests ARGS="--members 300 --change-seconds 30 --value-bytes 200 --addresses dns"
@@ -217,7 +219,7 @@ def parse_options(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.prog, parser.usage = "digests", "python -m benchmarks.gossip.digests [OPTIONS]"
     add = parser.add_argument
     for name, parse, default, metavar, text in (
-        ("--members", parse_numbers, "10,100,1000", "N,...", "the cluster sizes"),
+        ("--members", parse_numbers, "10,100,1000", "N,...", f"the cluster sizes, from {MEMBERS_RANGE[0]}"),
         ("--change-seconds", parse_numbers, "60,10", "N,...", "how often each member publishes a value"),
         ("--value-bytes", int, LOAD_BYTES, "N", "the size of that value"),
         ("--addresses", _parse_addresses, "ipv4", "KIND,...", "what the members advertise: ipv4, ipv6 or dns"),
