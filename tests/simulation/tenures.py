@@ -87,7 +87,11 @@ class LeaderMachine(Machine):
     @property
     def highest_generation(self) -> int:
         """The highest generation of any node that has run at the current address."""
-        return max((node.generation for node in self._nodes_at_address), default=0)
+        highest = 0
+        for node in self._nodes_at_address:
+            with suppress(NotRunningError):  # A node that failed to start has no generation.
+                highest = max(highest, node.generation)
+        return highest
 
     @property
     def is_leading(self) -> bool:

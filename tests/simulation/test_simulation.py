@@ -89,6 +89,11 @@ def test_leadership_recovers_from_a_node_that_joined_late_with_a_clock_years_ahe
 
 
 @pytest.mark.slow
+def test_leadership_recovers_from_a_node_that_failed_to_start() -> None:
+    assert_no_violation(Options(seed=760009, leaders=True, seconds=45))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", JOB_SEEDS)
 def test_job_completes_each_period_once_within_its_attempts(seed: int) -> None:
     counts = assert_no_violation(Options(seed=seed, schedules=True, seconds=JOB_SECONDS))
