@@ -415,6 +415,18 @@ def test_nodetool_operates_existing_sqlite_tables(host: Host, tmp_path: Path) ->
         node.stop()
 
 
+def test_summary_counts_many_rejected_rows_and_names_their_range_once(host: Host, tmp_path: Path) -> None:
+    paths = [str(tmp_path / name) for name in "ab"]
+    source, _ = map(own_stores.SqliteStore, paths)
+    source.merge([(number, 1, "v") for number in range(50)])
+    with closing(sqlite3.connect(paths[1])) as db:
+        db.execute("CREATE TRIGGER reject BEFORE INSERT ON kv BEGIN SELECT RAISE(ABORT, 'no room'); END")
+    host.start_workers("sqlite", paths)
+    faults = host.nodetool("repair", succeeds=False).partition("Faults:")[2]
+    assert f"{50 - faults.count('no room')} more rows were skipped" in faults
+    assert faults.count("-st 0x") == 1
+
+
 def assert_keys_are_shown_as_written(output: str) -> None:
     assert "city" in re.findall(r"\w+", output)
     assert re.search(r"(?m)^ +7\b|(row|key) 7\b", output), output
