@@ -7,7 +7,7 @@ import tracemalloc
 import numpy as np
 import pytest
 from effort import scale_for_soak
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from antientropy.core.diff.by_sketch import SketchDecoder
@@ -83,6 +83,7 @@ def test_bank_is_independent_of_how_it_was_built() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(["copy", "write", "drop"]), st.integers(0, 255)), max_size=12))
+@example([("copy", 255), ("drop", 0), ("write", 2)])  # A partial copy that has outlived its original.
 @settings(max_examples=scale_for_soak(30), deadline=None)
 def test_write_reaches_no_other_copy_of_a_bank(steps: list[tuple[str, int]]) -> None:
     banks, contents = [SketchBank.build(make_rows(20), 1)], [make_rows(20)]
