@@ -330,6 +330,19 @@ def test_last_write_of_a_member_that_learns_late_of_a_new_store_is_kept() -> Non
 # -- reloads, and sources that are behind ------------------------------------------------------------------------------
 
 
+def test_source_that_had_stopped_is_not_awaited_but_repaired_with_when_it_returns() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await cluster.start_node()
+        (source,), new = await start_filled(cluster, 1), Store({}, HOUR)
+        await cluster.stop(source.member)
+        await add_worker(cluster, new)
+        await cluster.wait_until(new.is_ready, timeout_seconds=5)
+        await cluster.restart(source.member, wait=False)
+        await cluster.wait_until(source.is_ready)
+        assert new.rows == ROWS
+
+
 @pytest.mark.parametrize("ending", ["stop", "kill"])
 @pytest.mark.parametrize("name", [None, "db"])
 def test_new_store_waits_for_a_source_that_restarts(name: str | None, ending: str) -> None:
