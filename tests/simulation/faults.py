@@ -76,13 +76,14 @@ async def inject_long_pauses(world: World) -> None:
         world.log(f"long pause {machine.endpoint}")
         machine.pause()
         await asyncio.sleep(rng.uniform(19.0, 30.0))
-        was_replaced = any(other.is_leading for other in others)
+        leaders = [other for other in others if other.is_leading]
         machine.resume()
         await asyncio.sleep(rng.uniform(7.0, 15.0))
         for other in others:
             if other.member is not None and not other.member.is_alive(machine.endpoint):
                 raise Violation("down_after_pause", f"{other.endpoint} still considers {machine.endpoint} down")
-        if was_replaced and machine.is_leading:
+        # A leader whose job keeps failing is not healthy. It must pass the role on, even to a member that pauses.
+        if machine.is_leading and any(not leader.has_broken_job for leader in leaders):
             raise Violation("role_taken_back", f"{machine.endpoint} has displaced a healthy leader")
 
 

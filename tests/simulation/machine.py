@@ -88,6 +88,11 @@ class Machine:
         """Whether the node on this machine names itself as the leader of the simulated role, if there is one."""
         return False
 
+    @property
+    def has_broken_job(self) -> bool:
+        """Whether the simulation makes every run of the job fail on this machine."""
+        return False
+
     def create_node(self, process: Process) -> Node:
         """Create a node without starting it. This is called from within the node's process."""
         config = GossipConfig(

@@ -17,6 +17,7 @@ from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.session import RepairSession
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
 from antientropy.replica.watermarks import WatermarkStore
+from gossiper.core.interface import CoreInterface
 from gossiper_tools.kvstore.cluster.core.quorum import View
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.options import STORE_SECONDS, Options
@@ -55,6 +56,12 @@ def test_network_that_alters_a_published_value_is_detected(monkeypatch: pytest.M
 def test_network_that_never_heals_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimulatedNetwork, "heal", lambda *_, **__: None)
     assert_detected("core_not_alive", seconds=20)
+
+
+@pytest.mark.slow
+def test_member_that_takes_its_role_back_after_a_pause_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(CoreInterface, "has_paused", False)
+    assert_detected("role_taken_back", seeds=(118, 184, 334, 424), schedules=True, seconds=1)
 
 
 @pytest.mark.slow

@@ -101,6 +101,12 @@ def test_job_completes_each_period_once_within_its_attempts(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [770050, 770266])
+def test_leader_with_a_broken_job_may_pass_the_role_to_a_member_that_pauses(seed: int) -> None:
+    assert assert_no_violation(Options(seed=seed, schedules=True, seconds=JOB_SECONDS))["long pause"]
+
+
+@pytest.mark.slow
 def test_failover_is_measured_from_the_first_detection() -> None:
     """In this seed, members detect the crash from heartbeats, and some do so only after the successor has claimed."""
     result = run_seed(Options(seed=1, leaders=True, seconds=1))

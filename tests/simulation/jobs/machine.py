@@ -38,6 +38,13 @@ class JobMachine(Machine):
         leader = None if self.member is None else self.member.leader(ROLE)
         return leader is not None and leader.is_local
 
+    @property
+    def has_broken_job(self) -> bool:
+        """Whether the plan makes every run fail here. Its failure affects all machines, or that of the first run."""
+        runs, plan = self._runs, self._runs.plan
+        has_run_first = bool(runs.history) and runs.history[0].endpoint == self.endpoint
+        return plan.failure is not None and not runs.is_repaired and (plan.fails_everywhere or has_run_first)
+
     def create_node(self, process: Process) -> AsyncGossiper:
         """Create a gossiper with the job and an observer of its events."""
         if not self.gossip_directory.exists():
@@ -87,8 +94,7 @@ class JobMachine(Machine):
 
     async def _work(self, process: Process) -> None:
         runs, plan = self._runs, self._runs.plan
-        is_affected = plan.fails_everywhere or runs.history[0].endpoint == self.endpoint
-        if plan.failure is None or runs.is_repaired or not is_affected:
+        if not self.has_broken_job:
             await asyncio.sleep(plan.work_seconds)
             return
         await asyncio.sleep(self.rng.choice([0.0, plan.work_seconds]))
