@@ -49,7 +49,10 @@ TARGETS: Final = {
         "gossiper/core/exchange/test_digest_rules.py gossiper/core/exchange/test_syn_forms.py",
     ),
     "phi": ("gossiper/core/detection/phi.py", "gossiper/core/detection/test_phi.py gossiper/test_detector.py"),
-    "monitors": ("gossiper/core/detection/monitors.py", LIVENESS_TESTS),
+    "monitors": (
+        "gossiper/core/detection/monitors.py",
+        f"{LIVENESS_TESTS} gossiper/core/detection/test_slow_members.py",
+    ),
     "investigator": ("gossiper/core/detection/investigator.py", LIVENESS_TESTS),
     "liveness": ("gossiper/core/state/liveness.py", "gossiper/core/state/test_liveness_rules.py"),
     "watches": ("gossiper/core/detection/watches.py", "gossiper/core/detection/test_watches.py"),
@@ -64,7 +67,10 @@ TARGETS: Final = {
     "scheduler": ("gossiper/coordination/jobs/scheduler.py", "gossiper/coordination/jobs/test_job_rules.py"),
     "job_records": ("gossiper/coordination/jobs/records.py", "gossiper/coordination/jobs/test_job_rules.py"),
     "credentials": ("peerkit/tls/credentials.py", "peerkit/tls/test_secret_credentials.py"),
-    "admission": ("peerkit/rpc/admission.py", "peerkit/rpc/test_admission_limits.py peerkit/rpc/test_authorization.py"),
+    "admission": (
+        "peerkit/rpc/admission.py",
+        "peerkit/rpc/test_admission.py peerkit/rpc/test_admission_limits.py peerkit/rpc/test_authorization.py",
+    ),
     "tombstones": (
         "antientropy/core/tombstones.py",
         "antientropy/core/test_tombstones.py antientropy/replica/test_watermarks.py",
@@ -76,7 +82,7 @@ TARGETS: Final = {
     "map_replication": ("antientropy/map/replication.py", "antientropy/map/test_map_replication.py"),
     "repair_status": ("antientropy/core/repair_status.py", "antientropy/core/test_repair_status.py"),
     "pushes": ("antientropy/replicator/pushes.py", REPLICATOR_TESTS),
-    "outbox": ("antientropy/core/outbox.py", "antientropy/replicator/test_hints.py"),
+    "outbox": ("antientropy/core/outbox.py", "antientropy/core/test_outbox.py antientropy/replicator/test_hints.py"),
     "filling": ("antientropy/replicator/filling.py", "antientropy/replicator/test_filling.py"),
     "replicator_status": ("antientropy/replicator/status.py", REPLICATOR_TESTS),
     "replicator_triggers": ("antientropy/replicator/triggers.py", REPLICATOR_TESTS),

@@ -118,6 +118,18 @@ def test_stop_does_not_wait_for_a_store_that_is_down(caplog: pytest.LogCaptureFi
         assert re.findall(r"abandons (\d+) .* (\S+:7000)", caplog.text) == [("7", b.member.endpoint)]
 
 
+@pytest.mark.slow
+def test_rows_that_a_stop_abandons_for_a_live_store_are_repaired_soon(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, _, unreachable = await start_settled(cluster, 3)
+        cluster.partition(a.member, unreachable.member)
+        a.put("key")
+        await cluster.stop(a.member)
+        assert "abandons 1 row" in caplog.text
+        await cluster.wait_until(lambda: "key" in unreachable.rows, timeout_seconds=90)
+
+
 def test_slow_merge_gets_each_row_once() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -220,6 +232,16 @@ def test_database_that_is_down_gets_few_calls(working_call: int | None) -> None:
 # -- acknowledged writes -----------------------------------------------------------------------------------------------
 
 
+def test_deliver_returns_as_soon_as_enough_stores_have_the_rows() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, broken = await start(cluster, {}, {}, {})
+        broken.merge = fail
+        async with asyncio.timeout(0.1):
+            await a.replicator.deliver([("key", 1, "v")], timeout_seconds=60)
+        assert b.received == ["key"]
+
+
 def test_deliver_counts_only_other_stores_that_have_all_rows() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -229,7 +251,7 @@ def test_deliver_counts_only_other_stores_that_have_all_rows() -> None:
         await a.replicator.deliver(((number, 1, bytes(200_000)) for number in range(5)), stores=2)
         assert len(b.rows) == len(c.rows) == 5
         c.reject(lambda key: key == "invalid")
-        with pytest.raises(TimeoutError, match="1 of 2"):
+        with pytest.raises(TimeoutError, match=r"1 of 2 .*\(2 up\)"):
             await a.replicator.deliver([("invalid", 1, "v"), ("valid", 1, "v")], stores=2, timeout_seconds=1)
 
 

@@ -17,8 +17,9 @@ from gossiper.testing import MemoryCluster
 
 
 def count_misses(store: Store) -> float:
-    samples = store.member.metrics.samples()
-    return sum(sample.value for sample in samples if sample.name == "antientropy_missed_pushes_total")
+    samples = [sample for sample in store.member.metrics.samples() if sample.name == "antientropy_missed_pushes_total"]
+    assert all(dict(sample.labels) == {"keyspace": store.keyspace} for sample in samples)
+    return sum(sample.value for sample in samples)
 
 
 async def start_async_store(cluster: MemoryCluster, merge: Any) -> Any:
@@ -246,3 +247,14 @@ def test_no_merge_runs_after_the_stop(merge_seconds: int, expected: list[str]) -
         assert steps == expected
         await asyncio.sleep(10)
         assert steps == expected
+
+
+def test_rejected_row_counts_as_a_miss_and_is_logged_by_the_library(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {}, {})
+        b.reject(lambda key: key == "invalid")
+        a.replicator.push([("invalid", 1, "v"), ("valid", 1, "v")])
+        await asyncio.sleep(1)
+        assert count_misses(a) == 1
+        assert "antientropy.replicator.pushes" in {record.name for record in caplog.records}

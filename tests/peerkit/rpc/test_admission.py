@@ -13,6 +13,7 @@ import pytest
 from certificates import open_raw_channel
 
 from antientropy.v1 import repair_pb2, repair_pb2_grpc
+from peerkit.rpc.admission import require_ready
 from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.health import add_health_and_reflection
 from peerkit.tls.credentials import Tls, load_user_tls
@@ -97,6 +98,32 @@ async def test_valid_messages_reach_the_servicer(harness: Harness) -> None:
     assert harness.peer.requests[0].keyspace == "a"
     assert len(harness.peer.requests) == 4
     assert not harness.malformed_counts
+
+
+async def test_service_is_unavailable_until_it_is_ready() -> None:
+    server, is_ready = new_server(calls_max=100, tls=None), asyncio.Event()
+    peer: Any = FakeServicer()
+    repair_pb2_grpc.add_RepairPeerServiceServicer_to_server(peer, require_ready(server, is_ready.is_set))
+    address = await listen(server, "127.0.0.1:0", None)
+    await server.start()
+    try:
+        async with open_raw_channel(address, None) as channel:
+            with pytest.raises(grpc.aio.AioRpcError, match="starting or stopping") as caught:
+                await channel.unary_unary(COMPARE)(b"", timeout=10)
+            assert (caught.value.code(), peer.requests) == (grpc.StatusCode.UNAVAILABLE, [])
+            is_ready.set()
+            await channel.unary_unary(COMPARE)(b"", timeout=10)
+            assert len(peer.requests) == 1
+    finally:
+        await server.stop(None)
+
+
+async def test_error_of_a_servicer_is_reported_and_logged(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
+    del harness.peer.requests
+    with pytest.raises(grpc.aio.AioRpcError, match="Compare raised AttributeError") as caught:
+        await harness.channel.unary_unary(COMPARE)(b"", timeout=10)
+    assert caught.value.code() is grpc.StatusCode.UNKNOWN
+    assert "Traceback" in caplog.text
 
 
 async def send_malformed(channel: Any, method: str) -> None:

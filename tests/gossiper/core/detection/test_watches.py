@@ -114,3 +114,11 @@ def test_renewal_lasts_from_a_complete_stream_to_the_next_heartbeat() -> None:
         history.append(watch.is_renewing)
     watch.record_arrival(1.0, resumed_at=-10.0)
     assert [*history, watch.is_renewing] == [False, True, True, True, False]
+
+
+def test_heartbeats_that_have_queued_up_during_a_local_pause_are_not_samples() -> None:
+    watch, counts = create_watch(), []
+    for now in (100.0, 100.1, 100.2, 102.0, 104.0):
+        watch.record_arrival(now, resumed_at=100.0)
+        counts.append(len(watch.detector.window))
+    assert counts[0] == counts[2] < counts[4]
