@@ -140,7 +140,9 @@ def test_source_without_the_mark(source: str) -> None:
     ("row_count", "rejected_count", "is_ready"),
     [(2, 1, True), (2, 2, False), (50, 10, True), (50, 11, False), (220, 20, True), (220, 21, False)],
 )
-def test_only_single_rows_may_be_rejected(row_count: int, rejected_count: int, is_ready: bool) -> None:
+def test_only_single_rows_may_be_rejected(
+    row_count: int, rejected_count: int, is_ready: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         (a,), new = await start_filled(cluster, 1, number_rows(row_count)), Store({}, HOUR)
@@ -148,6 +150,8 @@ def test_only_single_rows_may_be_rejected(row_count: int, rejected_count: int, i
         await add_worker(cluster, new)
         await asyncio.sleep(10)
         assert (new.is_ready(), len(new.rows)) == (is_ready, len(a.rows) - rejected_count)
+        messages = [record.message for record in caplog.records if record.name == "antientropy.replicator.filling"]
+        assert any("is filled, except for single rows" in message for message in messages) == is_ready
 
 
 @pytest.mark.parametrize(

@@ -108,20 +108,22 @@ async def test_service_is_unavailable_until_it_is_ready() -> None:
     await server.start()
     try:
         async with open_raw_channel(address, None) as channel:
+            compare: Any = channel.unary_unary(COMPARE)
             with pytest.raises(grpc.aio.AioRpcError, match="starting or stopping") as caught:
-                await channel.unary_unary(COMPARE)(b"", timeout=10)
+                await compare(b"", timeout=10)
             assert (caught.value.code(), peer.requests) == (grpc.StatusCode.UNAVAILABLE, [])
             is_ready.set()
-            await channel.unary_unary(COMPARE)(b"", timeout=10)
+            await compare(b"", timeout=10)
             assert len(peer.requests) == 1
     finally:
         await server.stop(None)
 
 
 async def test_error_of_a_servicer_is_reported_and_logged(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
+    compare: Any = harness.channel.unary_unary(COMPARE)
     del harness.peer.requests
     with pytest.raises(grpc.aio.AioRpcError, match="Compare raised AttributeError") as caught:
-        await harness.channel.unary_unary(COMPARE)(b"", timeout=10)
+        await compare(b"", timeout=10)
     assert caught.value.code() is grpc.StatusCode.UNKNOWN
     assert "Traceback" in caplog.text
 
