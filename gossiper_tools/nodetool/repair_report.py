@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Sequence
-from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, OutputError
@@ -387,11 +386,15 @@ def _format_findings(update: RepairUpdate, *, verbose: bool) -> list[str]:
 
     lines = []
     if update.faults:
-        faults = []
-        # All rows that one session has skipped have the same ranges, which are listed after the last of them.
-        for ranges, group in groupby(update.faults, key=lambda fault: list(fault.token_ranges)):
-            faults += [[f"  {to_single_line(fault.reason)}"] for fault in group]
-            faults[-1] += list_ranges(ranges, "    ")
+        faults: list[list[str]] = []
+        previous_ranges: list[TokenRange] = []
+        for fault in update.faults:
+            reason, ranges = f"  {to_single_line(fault.reason)}", list(fault.token_ranges)
+            if ranges and ranges == previous_ranges:  # Each skipped row would repeat all ranges of its session.
+                faults.append([f"{reason} (same ranges)"])
+            else:
+                faults.append([reason, *list_ranges(ranges, "    ")])
+            previous_ranges = ranges
         lines += ["", "Faults:", *abbreviate(faults, "  ", "faults")]
     if update.unheld_ranges:
         lines += ["", "Skipped, because this node is not a replica:", *list_ranges(update.unheld_ranges, "  ")]

@@ -140,6 +140,21 @@ async def test_summary_names_faults_and_abbreviates_only_without_verbose(repair:
     assert [fault["reason"] for fault in json_result.json["faults"]] == [fault.reason for fault in faults]
 
 
+async def test_shared_ranges_are_listed_once_and_only_for_the_faults_that_have_them(repair: Run) -> None:
+    peers = [RepairFault(f"peer {name} is down", ()) for name in "ab"]
+    rows = [RepairFault(f"row {number} is too large", (TokenRange(0, 255),)) for number in range(20)]
+    final_update = replace(make_final_update(RepairState.PARTIAL, "some failed"), faults=(*peers, *rows))
+    async with serve_node(FakeRepairService(updates=[final_update])) as port:
+        result = await repair(port)
+    assert result.out.partition("Faults:\n")[2].splitlines()[:5] == [
+        "  peer a is down",
+        "  peer b is down",
+        "  row 0 is too large",
+        "    -st 0x0000000000000000 -et 0x00000000000000ff",
+        "  row 1 is too large (same ranges)",
+    ]
+
+
 async def test_progress_is_printed_periodically_when_only_the_counters_change(
     repair: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
