@@ -82,9 +82,11 @@ async def inject_long_pauses(world: World) -> None:
         for other in others:
             if other.member is not None and not other.member.is_alive(machine.endpoint):
                 raise Violation("down_after_pause", f"{other.endpoint} still considers {machine.endpoint} down")
-        # A leader whose job keeps failing is not healthy. It must pass the role on, even to a member that pauses.
-        if machine.is_leading and any(not leader.has_broken_job for leader in leaders):
-            raise Violation("role_taken_back", f"{machine.endpoint} has displaced a healthy leader")
+        if leaders and machine.is_leading:
+            # A leader whose job keeps failing is not healthy. It must pass the role on, even to a member that pauses.
+            if not all(leader.may_give_up_role for leader in leaders):
+                raise Violation("role_taken_back", f"{machine.endpoint} has displaced a healthy leader")
+            world.counts["role passed on after a pause"] += 1
 
 
 def _choose_victim(world: World, rng: Random) -> Machine:

@@ -89,8 +89,8 @@ class Machine:
         return False
 
     @property
-    def has_broken_job(self) -> bool:
-        """Whether the simulation makes every run of the job fail on this machine."""
+    def may_give_up_role(self) -> bool:
+        """Whether the job has failed on this machine in a way that makes a leader pass its role on."""
         return False
 
     def create_node(self, process: Process) -> Node:

@@ -103,7 +103,8 @@ def test_job_completes_each_period_once_within_its_attempts(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [770050, 770266])
 def test_leader_with_a_broken_job_may_pass_the_role_to_a_member_that_pauses(seed: int) -> None:
-    assert assert_no_violation(Options(seed=seed, schedules=True, seconds=JOB_SECONDS))["long pause"]
+    counts = assert_no_violation(Options(seed=seed, schedules=True, seconds=JOB_SECONDS))
+    assert counts["role passed on after a pause"]
 
 
 @pytest.mark.slow

@@ -39,8 +39,14 @@ class JobMachine(Machine):
         return leader is not None and leader.is_local
 
     @property
-    def has_broken_job(self) -> bool:
-        """Whether the plan makes every run fail here. Its failure affects all machines, or that of the first run."""
+    def may_give_up_role(self) -> bool:
+        """Whether a broken job has run twice on this machine, or once if it ignores its cancellation."""
+        run_count = sum(attempt.endpoint == self.endpoint for attempt in self._runs.history)
+        return self._has_broken_job and run_count >= (1 if self._runs.plan.failure is Failure.STUCK else 2)
+
+    @property
+    def _has_broken_job(self) -> bool:
+        """Whether every run fails here. The plan breaks the job on all machines, or only on the one that ran first."""
         runs, plan = self._runs, self._runs.plan
         has_run_first = bool(runs.history) and runs.history[0].endpoint == self.endpoint
         return plan.failure is not None and not runs.is_repaired and (plan.fails_everywhere or has_run_first)
@@ -94,7 +100,7 @@ class JobMachine(Machine):
 
     async def _work(self, process: Process) -> None:
         runs, plan = self._runs, self._runs.plan
-        if not self.has_broken_job:
+        if not self._has_broken_job:
             await asyncio.sleep(plan.work_seconds)
             return
         await asyncio.sleep(self.rng.choice([0.0, plan.work_seconds]))
