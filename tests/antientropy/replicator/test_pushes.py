@@ -257,4 +257,5 @@ def test_rejected_row_counts_as_a_miss_and_is_logged_by_the_library(caplog: pyte
         a.replicator.push([("invalid", 1, "v"), ("valid", 1, "v")])
         await asyncio.sleep(1)
         assert count_misses(a) == 1
-        assert "antientropy.replicator.pushes" in {record.name for record in caplog.records}
+        (record,) = (record for record in caplog.records if "has rejected the key" in record.message)
+        assert record.name == "antientropy.replicator.pushes"

@@ -121,7 +121,7 @@ async def test_service_is_unavailable_until_it_is_ready() -> None:
 
 async def test_error_of_a_servicer_is_reported_and_logged(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
     compare: Any = harness.channel.unary_unary(COMPARE)
-    del harness.peer.requests
+    del harness.peer.requests  # This makes the servicer raise an error.
     with pytest.raises(grpc.aio.AioRpcError, match="Compare raised AttributeError") as caught:
         await compare(b"", timeout=10)
     assert caught.value.code() is grpc.StatusCode.UNKNOWN
