@@ -12,6 +12,7 @@ import math
 from typing import Final
 
 from gossiper import EndpointDead, Event
+from gossiper.core.detection.watches import WATCH_HEARTBEATS
 from tests.simulation.machine import Machine
 from tests.simulation.network import MESSAGE_CPU_SECONDS
 from tests.simulation.process import Cpu
@@ -29,9 +30,11 @@ _LOAD_RANGE: Final = (0.3, 3.0)
 _MEMBER_LOAD_MAX: Final = 0.7
 #: Overload extends the timeout of just over four seconds at most five times, so that dead hosts are still detected.
 _SILENCE_SECONDS_MAX: Final = 21.0
-#: The time after the start at which the cluster is idle, and the time over which a message rate is measured.
+#: The time after the start at which the cluster is idle.
 _SETTLE_SECONDS: Final = 15.0
-_RATE_SECONDS: Final = 10.0
+#: The time over which a message rate is measured. Members that started together renew their heartbeat streams together,
+#: so a shorter time would count all of those renewals or none.
+_RATE_SECONDS: Final = float(WATCH_HEARTBEATS)  # The gossip interval is one second.
 
 
 async def run_overload_phases(world: World) -> None:

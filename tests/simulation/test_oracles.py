@@ -17,6 +17,7 @@ from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.session import RepairSession
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
 from antientropy.replica.watermarks import WatermarkStore
+from gossiper.core.detection.local_health import LocalHealth
 from gossiper.core.interface import CoreInterface
 from gossiper_tools.kvstore.cluster.core.quorum import View
 from tests.simulation.network import SimulatedNetwork
@@ -62,6 +63,19 @@ def test_network_that_never_heals_is_detected(monkeypatch: pytest.MonkeyPatch) -
 def test_member_that_takes_its_role_back_after_a_pause_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CoreInterface, "has_paused", False)
     assert_detected("role_taken_back", seeds=(118, 184, 334, 424), schedules=True, seconds=1)
+
+
+@pytest.mark.slow
+def test_gossip_that_stays_more_frequent_after_an_overload_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    start_round = LocalHealth.start_round
+
+    def start_round_and_speed_up(health: LocalHealth, *arguments: float) -> None:
+        start_round(health, *arguments)
+        if health.is_overloaded:
+            monkeypatch.setattr("gossiper.core.exchange.rounds.IDLE_ROUNDS", 2)
+
+    monkeypatch.setattr(LocalHealth, "start_round", start_round_and_speed_up)
+    assert_detected("overload_persists", seeds=(235,), overload=True)
 
 
 @pytest.mark.slow

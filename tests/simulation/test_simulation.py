@@ -43,8 +43,9 @@ LEADER_SEEDS = (0, 18, 129, 925, 881045)
 #: One seed per family. In the others, a leader meets another one, loses its majority, stops as a candidate starts,
 #: or crashes repeatedly.
 JOB_SEEDS = (*range(len(FAMILIES)), 27, 483, 693, 1170, 1800, 1936, 6601029, 7803087, 8160245, 8301077, 8692610)
-#: With this seed, the cluster collapses if the rules for overload are removed.
-OVERLOAD_SEED = 235
+#: With the first seed, the cluster collapses if the rules for overload are removed.
+#: In the second, the overload shifts the times at which the members renew their heartbeat streams.
+OVERLOAD_SEEDS = (235, 790002)
 
 
 def assert_no_violation(options: Options) -> dict[str, int]:
@@ -116,8 +117,9 @@ def test_failover_is_measured_from_the_first_detection() -> None:
 
 
 @pytest.mark.slow
-def test_starved_members_are_not_convicted_and_return_to_idle() -> None:
-    assert_no_violation(Options(seed=OVERLOAD_SEED, overload=True))
+@pytest.mark.parametrize("seed", OVERLOAD_SEEDS)
+def test_starved_members_are_not_convicted_and_return_to_idle(seed: int) -> None:
+    assert_no_violation(Options(seed=seed, overload=True))
 
 
 def test_every_fault_has_a_rate() -> None:
