@@ -44,7 +44,7 @@ LEADER_SEEDS = (0, 18, 129, 925, 881045)
 #: or crashes repeatedly.
 JOB_SEEDS = (*range(len(FAMILIES)), 27, 483, 693, 1170, 1800, 1936, 6601029, 7803087, 8160245, 8301077, 8692610)
 #: With the first seed, the cluster collapses if the rules for overload are removed.
-#: In the second, the overload shifts the times at which the members renew their heartbeat streams.
+#: In the second, the overload shifts the renewals of the heartbeat streams, and the rate is still 10 % higher.
 OVERLOAD_SEEDS = (235, 790002)
 
 
