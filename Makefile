@@ -38,7 +38,7 @@ test-slow:  ## Run mypy and the other tests: browser, guides, wheel, large scena
 soak: setup-dev  ## Search for rare bugs in SEEDS=20000 simulated clusters (hours)
 	@$(PYTHON_IN_VENV) -m scripts.soak $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
 
-mutate: setup-dev  ## Run mutation tests on the safety rules: ARGS="state monitors" for some, ARGS=--help (1 hour)
+mutate: setup-dev  ## Run mutation tests on the safety rules: ARGS="state monitors" for some, ARGS=--help (hours)
 	@$(PYTHON_IN_VENV) -m scripts.mutate $(ARGS)
 
 bench: setup-dev  ## Run the benchmarks (2 hours): ARGS="exchange repair" selects some, ARGS=--write updates the docs

@@ -37,7 +37,7 @@ REPLICATOR_TESTS: Final = " ".join(
     for name in ("pushes", "hints", "summaries", "shared_stores", "automatic_repairs")
 )
 
-#: Maps a name to a module and its test files, which are relative to ``tests/``. List only fast files.
+#: Maps a name to a module and its test files, which are relative to ``tests/``. Each file adds to the run time.
 TARGETS: Final = {
     "state": (
         "gossiper/core/state/cluster.py",
@@ -51,7 +51,7 @@ TARGETS: Final = {
     "phi": ("gossiper/core/detection/phi.py", "gossiper/core/detection/test_phi.py gossiper/test_detector.py"),
     "monitors": (
         "gossiper/core/detection/monitors.py",
-        f"{LIVENESS_TESTS} gossiper/core/detection/test_slow_members.py",
+        f"{LIVENESS_TESTS} gossiper/core/detection/test_slow_members.py gossiper/scenarios/test_recurring_pauses.py",
     ),
     "investigator": ("gossiper/core/detection/investigator.py", LIVENESS_TESTS),
     "liveness": ("gossiper/core/state/liveness.py", "gossiper/core/state/test_liveness_rules.py"),

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from replicated_dicts import HOUR, Rows, SlowStore, Store, count_scans, fail, in_cluster, number_rows
+from replicated_dicts import HOUR, Rows, SlowStore, Store, break_off, count_scans, fail, in_cluster, number_rows
 
 from antientropy.gossip import build_gossip_key
 from gossiper import AsyncGossiper, JoinError
@@ -105,6 +105,42 @@ def test_store_that_had_rows_gives_up_after_three_sources(worker_count: int, cap
         workers = await asyncio.gather(*(add_worker(cluster, old) for _ in range(worker_count)))
         await cluster.wait_until(lambda: not any(worker.not_ready_reason() for worker in workers), timeout_seconds=5)
         assert (sum(bool(source.scanned_at) for source in sources), "may be behind" in caplog.text) == (3, True)
+
+
+def test_store_that_cannot_scan_waits_like_a_new_one() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await cluster.start_node()
+        (a,), unreadable = await start_filled(cluster, 1), Store(OWN_ROWS, HOUR)
+        await cluster.kill(a.member)
+        await cluster.converged()
+        unreadable.scan = fail
+        await add_worker(cluster, unreadable)
+        await asyncio.sleep(30)
+        assert "waiting for the rows" in unreadable.member.not_ready_reason()
+
+
+def test_broken_source_that_is_slow_does_not_keep_another_from_being_tried() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (*broken, healthy), new = await start_filled(cluster, 3), Store({}, HOUR)
+        for source in broken:  # A scan outlasts the longest backoff, so a broken source is always due.
+            source.scan, source.scan_seconds = break_off, 70
+        await add_worker(cluster, new)
+        await cluster.wait_until(new.is_ready, timeout_seconds=400)
+        assert new.rows == ROWS
+        assert all(source.scanned_at[0] < healthy.scanned_at[0] for source in broken)
+
+
+def test_wait_joined_of_every_worker_does_not_time_out_while_a_long_copy_makes_progress() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), SlowStore({}, HOUR, name="db")
+        a.rows, new.merge_seconds = {number: (1, bytes(400_000)) for number in range(60)}, 8
+        workers = [await add_worker(cluster, new) for _ in range(2)]
+        await asyncio.gather(*(worker.wait_joined() for worker in workers))
+        assert new.rows == a.rows
+        assert asyncio.get_running_loop().time() - a.scanned_at[0] > 60
 
 
 @pytest.mark.parametrize("has_filled_store", [False, True])
@@ -218,6 +254,17 @@ def test_another_worker_takes_over_and_knows_that_the_store_was_empty(ending: st
         assert new.rows == ROWS
 
 
+def test_another_worker_takes_over_and_knows_that_the_store_had_rows() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), old = await start_filled(cluster, 1), Store(OWN_ROWS, HOUR, name="db")
+        a.scan, a.scan_seconds = break_off, 30
+        first, _ = [await add_worker(cluster, old) for _ in range(2)]
+        assert not old.is_ready()
+        await cluster.stop(first)
+        await cluster.wait_until(old.is_ready, timeout_seconds=120)
+
+
 def test_write_of_another_worker_is_not_taken_for_an_old_row() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -312,6 +359,19 @@ def test_worker_adopts_the_mark_only_from_one_that_replies() -> None:
         pod.rows.clear()
         await cluster.start_node(setup=pod.attach)
         assert pod.rows == ROWS
+
+
+def test_worker_of_0_1_0_that_is_serving_counts_as_filled() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), pod = await start_filled(cluster, 1), Store({}, HOUR, name="db")
+        old_worker = await add_worker(cluster, pod)
+        await old_worker.publish({MARK_KEY: None})
+        old_worker.remove_handler("replicator/kv/describe")
+        await asyncio.sleep(70)  # The repairs that follow a start are then over.
+        scan_count = count_scans([a, pod])
+        await add_worker(cluster, pod)
+        assert (pod.is_ready(), count_scans([a, pod])) == (True, scan_count)
 
 
 def test_last_write_of_a_member_that_learns_late_of_a_new_store_is_kept() -> None:
