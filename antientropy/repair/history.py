@@ -190,7 +190,7 @@ def _format_line(entry: dict[str, Any]) -> str:
 def _format_repair(repair: RepairInfo) -> str:
     # The file format calls a repair a "session". Renaming the keys would make existing histories unreadable.
     fields = asdict(repair)
-    parent_id = fields.pop("parent_id")  # 0.1.0 drops a line whose session has an unknown key.
+    parent_id = fields.pop("parent_id")  # The released format has it beside the session.
     entry = {"session": {"session_id": fields.pop("repair_id"), **fields}}
     return _format_line(entry | {"parent_id": parent_id} if parent_id else entry)
 

@@ -124,7 +124,7 @@ class FlowPreview:
         row_bytes: The total size of their keys and values.
         tombstones: The number of tombstones among the rows.
         first_keys: The keys of the first few rows, in token order.
-        further_keys: More keys, if ``RepairOptions.further_keys`` is set. A node of 0.1.0 lists only a few.
+        further_keys: More keys, if ``RepairOptions.further_keys`` is set.
     """
 
     source: str

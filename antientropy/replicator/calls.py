@@ -2,7 +2,7 @@
 
 ``push`` carries rows: a list of their versions, then their keys, then their values. The reply is an empty string if
 ``merge`` has accepted all of them, and otherwise the reason. ``describe`` carries the caller's endpoint and
-generation and the ID of a push, and returns a :class:`Description`. Members of 0.1.0 have only ``push``.
+generation and the ID of a push, and returns a :class:`Description`.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def build_handler_name(keyspace: str, call: str) -> str:
 
 
 def compute_push_id(key: bytes, version: int) -> int:
-    """Identify a push by its first row, because 0.1.0 would reject a further argument."""
+    """Identify a push by its first row, because the call has no argument for an ID."""
     return token_of(key) ^ version
 
 

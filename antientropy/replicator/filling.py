@@ -31,11 +31,11 @@ from typing import Final
 
 from antientropy.errors import RepairError, StoreError
 from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate, RowFault
-from antientropy.replicator.calls import Description, fetch_description, is_receiving
+from antientropy.replicator.calls import Description, fetch_description
 from antientropy.replicator.replicas import Mark, Stores, get_identity, get_preference, is_up
 from antientropy.replicator.service import ReplicatorService
 from antientropy.replicator.triggers import finish_repair
-from gossiper import CallError, EndpointView, GossipError, UnknownHandlerError
+from gossiper import CallError, EndpointView, GossipError
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
@@ -343,11 +343,6 @@ class Filler:
         """Return the state of a member, or None if that generation of it does not reply."""
         try:
             reply = await fetch_description(self._member, self._keyspace, view.endpoint, seconds)
-        except UnknownHandlerError:  # The member runs 0.1.0, or is starting or stopping.
-            current = self._member.member(view.endpoint)
-            if current is None or not await is_receiving(self._member, self._keyspace, view.endpoint):
-                return None
-            reply = Description(current.generation, self._stores.get_mark(current) is Mark.FILLED)
         except CallError:
             return None
         return reply if reply.generation == view.generation else None

@@ -38,7 +38,6 @@ from gossiper import (
     LifecycleError,
     NotRunningError,
     StateChanged,
-    UnknownHandlerError,
     UserEvent,
 )
 from peerkit.logs import LogLimiter, get_logger
@@ -320,18 +319,16 @@ class PushSender:
 
     async def _watch_call(self, target: _Target, endpoint: str, first: Entry, deadline: asyncio.Timeout) -> None:
         """Set ``deadline`` once its call is no longer worth waiting for, by rule 4."""
-        push_id, may_be_merging, was_unreachable = compute_push_id(*first.row[:2]), True, False
+        push_id, may_be_merging = compute_push_id(*first.row[:2]), True
         while may_be_merging:
             await asyncio.sleep(_CHECK_SECONDS)
             try:
                 reply = await fetch_description(self._member, self._keyspace, endpoint, _CHECK_SECONDS, push_id)
                 may_be_merging = reply.is_merging
-            except UnknownHandlerError:  # A member of 0.1.0 cannot say, but only a network failure loses a call.
-                may_be_merging = not was_unreachable
             except GossipError as error:
                 self._record_failure(target, str(error))
                 # Its event loop may only be blocked. Waiting is best, unless the store has another member.
-                may_be_merging, was_unreachable = target.endpoints == [endpoint], True
+                may_be_merging = target.endpoints == [endpoint]
         deadline.reschedule(self._loop.time() + _REPLY_SECONDS)
 
     # --- reporting ---

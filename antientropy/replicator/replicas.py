@@ -60,10 +60,8 @@ class Stores:
         self._gossiper.add_metadata({self._key: f"{self._keyspace},{name or ''}", self.mark_key: mark.value})
 
     def get_mark(self, view: EndpointView) -> Mark:
-        """Return the mark of a member that serves a store. A member of 0.1.0 has none, and is filled if it serves."""
+        """Return the mark of a member that serves a store."""
         text = view.get(self.mark_key)
-        if text is None and view.generation and view.serving:
-            return Mark.FILLED
         return next((mark for mark in Mark if mark.value == text), Mark.UNKNOWN)
 
     def is_filling(self, view: EndpointView) -> bool:

@@ -351,7 +351,7 @@ class RepairUpdate(_message.Message):
 
     @_builtins.property
     def compared_endpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The nodes that were compared, including the coordinators. It is empty if a coordinator runs 0.1.0."""
+        """The nodes that were compared, including the coordinators. It is empty if a coordinator reported no result."""
 
     def __init__(
         self,

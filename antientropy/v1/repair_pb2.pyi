@@ -923,7 +923,7 @@ class MeasureRequest(_message.Message):
     tokens: _builtins.bytes
     """The tokens of the rows, 8 bytes each, in strictly ascending order."""
     further_keys: _builtins.bool
-    """Whether the response should have `further_keys`. 0.1.0 ignores this."""
+    """Whether the response should have `further_keys`."""
     def __init__(
         self,
         *,

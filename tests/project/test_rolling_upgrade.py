@@ -213,8 +213,7 @@ def test_application_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, e
         restarted_at = time.time()
         node.start(release)
         cluster.wait_until_serving()
-        if release is NEW:  # A member of 0.1.0 can be ready before it has the rows.
-            cluster.check_data()
+        cluster.check_data()
 
         cluster.check_pushes()
         cluster.check_owners()

@@ -156,18 +156,14 @@ def test_store_without_automatic_repairs_is_a_source_only_if_none_is_filled(has_
         assert new.rows == (ROWS if has_filled_store else OWN_ROWS)
 
 
-@pytest.mark.parametrize("source", ["of 0.1.0", "of 0.1.0 and not serving", "with a late mark"])
-def test_source_without_the_mark(source: str) -> None:
+def test_filled_source_whose_mark_is_late_is_awaited() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         (a,), new = await start_filled(cluster, 1), Store({}, HOUR)
-        await a.member.publish({MARK_KEY: "filling" if "late" in source else None})
-        if "0.1.0" in source:
-            a.member.remove_handler("replicator/kv/describe")
-        a.member.set_health(serving="not serving" not in source)
+        await a.member.publish({MARK_KEY: "filling"})
         a.scan = fail
         await add_worker(cluster, new)
-        assert new.is_ready() == ("not serving" in source)
+        assert not new.is_ready()
         a.scan = a.list_rows
         await cluster.wait_until(new.is_ready)
 
@@ -359,19 +355,6 @@ def test_worker_adopts_the_mark_only_from_one_that_replies() -> None:
         pod.rows.clear()
         await cluster.start_node(setup=pod.attach)
         assert pod.rows == ROWS
-
-
-def test_worker_of_0_1_0_that_is_serving_counts_as_filled() -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        (a,), pod = await start_filled(cluster, 1), Store({}, HOUR, name="db")
-        old_worker = await add_worker(cluster, pod)
-        await old_worker.publish({MARK_KEY: None})
-        old_worker.remove_handler("replicator/kv/describe")
-        await asyncio.sleep(70)  # The repairs that follow a start are then over.
-        scan_count = count_scans([a, pod])
-        await add_worker(cluster, pod)
-        assert (pod.is_ready(), count_scans([a, pod])) == (True, scan_count)
 
 
 def test_last_write_of_a_member_that_learns_late_of_a_new_store_is_kept() -> None:

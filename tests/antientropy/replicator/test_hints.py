@@ -43,15 +43,12 @@ def test_missed_rows_arrive_in_order_soon_after_a_fault(fault: str, seconds: flo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_of_last_release", [False, True])
-def test_lost_call_is_repeated_while_the_store_merges_the_rows_of_another(is_of_last_release: bool) -> None:
+def test_lost_call_is_repeated_while_the_store_merges_the_rows_of_another() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         busy = SlowStore({})
         busy.merge_seconds = 0.2
         await cluster.start_node(setup=busy.attach)
-        if is_of_last_release:
-            busy.member.remove_handler("replicator/kv/describe")
         a, other = await start(cluster, {}, {})
         cluster.partition(a.member, busy.member)
         a.put("key")
