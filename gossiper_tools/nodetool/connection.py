@@ -8,7 +8,7 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Generator, Iterator
-from typing import Any, Final, NoReturn, Protocol, Self, TypeVar
+from typing import Any, Final, NoReturn, Self, TypeVar
 
 import grpc
 
@@ -36,19 +36,7 @@ RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 _QUEUED_UPDATES_MAX: Final = 1024
 _RING_SERVICE: Final = "partitions"
 
-_UpdateT_co = TypeVar("_UpdateT_co", covariant=True)
-
-
-class UpdateStream(Protocol[_UpdateT_co]):
-    """The cancelable stream of updates from a repair or a handoff in progress."""
-
-    def __iter__(self) -> Iterator[_UpdateT_co]:
-        """Yield updates as they arrive. Raise ``grpc.RpcError`` if the call fails."""
-        ...
-
-    def cancel(self) -> bool:
-        """Cancel the call."""
-        ...
+_UpdateT = TypeVar("_UpdateT")
 
 
 class NodeClient:
@@ -56,6 +44,8 @@ class NodeClient:
 
     Calls raise :class:`UnreachableError` if the node is not listening, not ready or not responding,
     :class:`UnsupportedServiceError` if it lacks the service, and :class:`NodetoolError` if it reports a failure.
+
+    Leaving the ``with`` block cancels all streams. Under a tracer, a stream has no method for that.
     """
 
     def __init__(
@@ -146,10 +136,8 @@ class NodeClient:
             if isinstance(error, grpc.Call) and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 raise TimeoutError from None
             self.raise_call_error(error, _RING_SERVICE)
-        finally:
-            stream.cancel()
 
-    def read_updates(self, stream: UpdateStream[_UpdateT_co]) -> Iterator[_UpdateT_co]:
+    def read_updates(self, stream: Iterator[_UpdateT]) -> Iterator[_UpdateT]:
         """Read a stream in a background thread, so that the caller can handle Ctrl-C and detect a node that hangs.
 
         Yields:
@@ -158,7 +146,7 @@ class NodeClient:
         Raises:
             UnreachableError: The node has stopped responding.
         """
-        update_queue: queue.Queue[_UpdateT_co | Exception | None] = queue.Queue(_QUEUED_UPDATES_MAX)
+        update_queue: queue.Queue[_UpdateT | Exception | None] = queue.Queue(_QUEUED_UPDATES_MAX)
 
         def read_stream() -> None:
             try:
@@ -217,22 +205,22 @@ class NodeClient:
             return None
 
     def start_repair(
-        self, timeout_seconds: float, *, mode: str, token_range: tuple[int, int] | None, **fields: Any
-    ) -> UpdateStream[repair_pb2.RepairUpdate]:
+        self, timeout_seconds: float, *, mode: str, token_ranges: list[tuple[int, int]], **fields: Any
+    ) -> Iterator[repair_pb2.RepairUpdate]:
         """Start a repair that this node coordinates.
 
         Args:
             timeout_seconds: The deadline for the entire repair.
             mode: One of "repair", "preview" and "pull".
-            token_range: The first and last token, inclusive, or None for all tokens.
+            token_ranges: The first and last token of each range, inclusive. An empty list selects all tokens.
             fields: The remaining fields of ``RepairRequest``.
 
         Returns:
-            The stream of updates. It ends when the repair does, and canceling it cancels the repair.
+            The stream of updates. It ends when the repair does, and closing this client cancels the repair.
         """
         request = repair_pb2.RepairRequest(mode=repair_pb2.RepairMode.Value(f"REPAIR_MODE_{mode.upper()}"), **fields)
-        if token_range is not None:
-            request.token_ranges.add(first=token_range[0], last=token_range[1])
+        for first, last in token_ranges:
+            request.token_ranges.add(first=first, last=last)
         return self._repair.Repair(request, timeout=timeout_seconds)
 
     def is_responsive(self) -> bool:

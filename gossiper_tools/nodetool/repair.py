@@ -31,7 +31,7 @@ from peerkit.cli import seconds, split_commas
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import RepairUpdate
-    from gossiper_tools.nodetool.connection import NodeClient, UpdateStream
+    from gossiper_tools.nodetool.connection import NodeClient
 
 #: The default deadline for an entire repair. Cassandra's automatic repair uses the same timeout.
 REPAIR_TIMEOUT_SECONDS_DEFAULT: Final = 3 * 3600.0
@@ -92,18 +92,18 @@ def check_replica_options(
         )
 
 
-def build_token_range(start: int | None, end: int | None) -> tuple[int, int] | None:
-    """Return the first and last token to repair, or None for all tokens.
+def build_token_ranges(start: int | None, end: int | None) -> list[tuple[int, int]]:
+    """Return a list with the first and last token to repair, or an empty list for all tokens.
 
     Raises:
         click.UsageError: The range is empty.
     """  # noqa: DOC501 - ruff mistakes the factory function for an exception
     if start is None and end is None:
-        return None
+        return []
     first, last = start or 0, TOKEN_MAX if end is None else end
     if first > last:
         raise _build_usage_error("--start-token is greater than --end-token")
-    return first, last
+    return [(first, last)]
 
 
 def _build_usage_error(message: str) -> click.UsageError:
@@ -122,10 +122,8 @@ def _format_transferred_bytes(update: RepairUpdate) -> str:
     return format_bytes(update.statistics.find_bytes + update.statistics.move_bytes)
 
 
-def follow_repair(
-    node: NodeClient, stream: UpdateStream[RepairUpdate], options: Options, *, verbose: bool
-) -> RepairUpdate:
-    """Display the progress of a repair until it finishes. If an exception is raised, the repair is canceled.
+def follow_repair(node: NodeClient, stream: Iterator[RepairUpdate], options: Options, *, verbose: bool) -> RepairUpdate:
+    """Display the progress of a repair until it finishes. After an exception, close ``node`` to cancel the repair.
 
     Returns:
         The final update.
@@ -152,14 +150,12 @@ def follow_repair(
         raise
     except OSError as error:
         raise OutputError(error, _describe_outcome(last_update)) from None
-    finally:
-        stream.cancel()
     if last_update is None or get_state_name(last_update) not in FINAL_STATES:
         raise NodetoolError(f"{node.address} ended the repair without reporting its outcome")
     return last_update
 
 
-def _read_updates(node: NodeClient, stream: UpdateStream[RepairUpdate]) -> Iterator[RepairUpdate]:
+def _read_updates(node: NodeClient, stream: Iterator[RepairUpdate]) -> Iterator[RepairUpdate]:
     """Yield the updates of a repair. If the node becomes unreachable, the error explains where to find the outcome."""
     repair_id = ""
     try:
@@ -218,15 +214,16 @@ class _UpdateWriter:
         self._display.update(state, update.progress, amounts, "" if self._is_verbose else self._last_message)
 
 
-def _find_key_range(node: NodeClient, keyspace: str, key: str) -> tuple[int, int]:
-    """Return the range that has only the token of ``key``."""
+def _find_key_ranges(node: NodeClient, keyspace: str, key: str) -> list[tuple[int, int]]:
+    """Return a range of one token for each stored key that the argument ``key`` can mean, in ascending order."""
     key_bytes = os.fsencode(key)
-    # Only the store of a Replicator has no root. Its keys start with a byte for their type.
+    stored_keys = [key_bytes]
+    # Only the store of a Replicator has no root. Its keys start with a byte for their type: str, bytes or int.
     if node.describe_ring(keyspace) is None and not node.call_repair("DescribeReplica", keyspace=keyspace).root_digest:
-        click.echo("nodetool: assuming a text key; --key cannot select a key of the type bytes or int", err=True)
-        key_bytes = b"s" + key_bytes
-    token = xxh3_64_intdigest(key_bytes)
-    return token, token
+        stored_keys = [b"s" + key_bytes, b"b" + key_bytes]
+        with suppress(ValueError):
+            stored_keys.append(b"i%d" % int(key))
+    return [(token, token) for token in sorted(map(xxh3_64_intdigest, stored_keys))]
 
 
 def _fetch_local_datacenter(node: NodeClient) -> str:
@@ -254,7 +251,7 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     is_flag=True,
     help="Repair only this node's primary ranges.",
 )
-@click.option("--key", metavar="KEY", help="Repair only this key.")
+@click.option("--key", metavar="KEY", help="Repair only this key, whether it is text, bytes or an integer.")
 @click.option("-st", "--start-token", type=parse_token, metavar="TOKEN", help="First token of the range, inclusive.")
 @click.option("-et", "--end-token", type=parse_token, metavar="TOKEN", help="Last token of the range, inclusive.")
 @click.option(
@@ -295,7 +292,8 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     type=seconds,
     default=REPAIR_TIMEOUT_SECONDS_DEFAULT,
     metavar="SECONDS",
-    help=f"Cancel the repair after this time.  [default: {REPAIR_TIMEOUT_SECONDS_DEFAULT:g}]",
+    help=f"Cancel the repair after this time, including waits for other repairs.  "
+    f"[default: {REPAIR_TIMEOUT_SECONDS_DEFAULT:g}]",
 )
 @implied_flag("-os", "--optimise-streams")
 def repair(
@@ -328,14 +326,14 @@ def repair(
     """  # noqa: DOC501 - This docstring is the --help text.
     mode = select_mode(preview=preview, validate=validate, pull=pull, exit_code=exit_code)
     check_replica_options(primary_only=primary_only, hosts=hosts, datacenters=datacenters, local=local)
-    token_range = build_token_range(start_token, end_token)
-    if key is not None and (token_range or primary_only or not key):
+    token_ranges = build_token_ranges(start_token, end_token)
+    if key is not None and (token_ranges or primary_only or not key):
         raise _build_usage_error("--key must not be empty, and cannot be combined with -st, -et or -pr")
     with connect(options, keyspace=keyspace, must_be_unique=pull or primary_only) as node:
         updates = node.start_repair(
             repair_timeout_seconds,
             keyspace=keyspace,
-            token_range=token_range if key is None else _find_key_range(node, keyspace, key),
+            token_ranges=token_ranges if key is None else _find_key_ranges(node, keyspace, key),
             primary_only=primary_only,
             peers=hosts,
             datacenters=(_fetch_local_datacenter(node),) if local else datacenters,

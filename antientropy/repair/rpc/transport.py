@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, Protocol, cast
@@ -288,7 +288,8 @@ class GrpcConnection:
         """Send a stream of requests and return the response."""
 
         async def start(channel: grpc.aio.Channel, seconds: float) -> Any:
-            call = self._make_stub(method, channel.stream_unary)(timeout=seconds)
+            # Under OpenTelemetry, a write to a stream_unary call blocks until the call ends. The wire format is equal.
+            call = self._make_stub(method, channel.stream_stream)(timeout=seconds)
             calls.callback(call.cancel)
             async with asyncio.timeout(message_timeout_seconds):
                 await call.wait_for_connection()
@@ -296,17 +297,16 @@ class GrpcConnection:
 
         with _translate_errors(message_timeout_seconds), ExitStack() as calls:
             async with self._channels.stream(self._endpoint, start, timeout_seconds) as call:
-                try:
+                with suppress(asyncio.InvalidStateError):  # The peer has ended the call. Reading raises its status.
                     async for request in requests:
                         async with asyncio.timeout(message_timeout_seconds):
                             await call.write(request)
-                    async with asyncio.timeout(message_timeout_seconds):
-                        await call.done_writing()
-                        return cast("Message", await call)
-                except asyncio.InvalidStateError:
-                    # The peer ended the call while messages were still being sent. Awaiting the call raises its status.
-                    await call
-                    raise
+                async with asyncio.timeout(message_timeout_seconds):
+                    await call.done_writing()
+                    response = await call.read()
+                    if response is grpc.aio.EOF or await call.read() is not grpc.aio.EOF:
+                        raise CallError(grpc.StatusCode.INTERNAL, "expected exactly one response")
+                    return cast("Message", response)
 
     def _make_stub(self, method: str, make_callable: Callable[..., Any]) -> Callable[..., Any]:
         spec = self._service.methods[method]

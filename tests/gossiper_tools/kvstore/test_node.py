@@ -78,6 +78,33 @@ async def test_closing_a_client_fails_its_scan_without_cancelling_the_reader(tmp
             await client.get(b"key")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("plaintext", [False, True])
+async def test_scan_that_is_closed_early_ends_on_the_node(tmp_path: Path, plaintext: bool) -> None:
+    def count_cancelled() -> float:
+        return node.gossiper.metrics.value("kvstore_request_errors_total", operation="scan", reason="cancelled")
+
+    def read_first_row() -> None:
+        rows: Any = blocking_client.scan()
+        next(rows)
+        rows.close()
+
+    async with (
+        KvStoreNode(make_config(tmp_path, plaintext=plaintext)) as node,
+        AsyncKeyValueClient(node.addresses.clients, plaintext=plaintext) as client,
+    ):
+        for number in range(60):  # gRPC's buffers cannot hold all rows.
+            await client.put(b"%d" % number, bytes(500_000))
+        rows: Any = client.scan()
+        await anext(rows)
+        await rows.aclose()
+        await wait_until(lambda: count_cancelled() == 1)
+        with KeyValueClient(node.addresses.clients, plaintext=plaintext) as blocking_client:
+            await asyncio.to_thread(read_first_row)
+            await wait_until(lambda: count_cancelled() == 2)
+            assert await asyncio.to_thread(lambda: len(list(blocking_client.scan()))) == 60
+
+
 async def test_blocking_scan_of_an_empty_store_yields_nothing(tmp_path: Path) -> None:
     async with KvStoreNode(make_config(tmp_path)) as node:
         with KeyValueClient(node.addresses.clients) as client:
