@@ -23,7 +23,7 @@ from antientropy.errors import (
     StoreError,
     UnknownKeyspaceError,
 )
-from antientropy.limits import HISTORY_REPAIRS_MAX, KEYSPACE_BYTES_MAX, REPLICAS_MAX
+from antientropy.limits import HISTORY_REPAIRS_MAX, KEYSPACE_BYTES_MAX, REPAIR_SECONDS_MAX, REPLICAS_MAX
 from antientropy.repair.auto_repair import RepairScheduler
 from antientropy.repair.models import RepairInfo, RepairOptions, RepairState
 from antientropy.repair.service import RepairService
@@ -327,7 +327,8 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         *,
         held_only: bool,  # noqa: ARG002 - a membership does not report the ranges of other nodes
     ) -> AsyncGenerator[pb.RepairUpdate, None]:
-        async with aclosing(self._service.repair(keyspace, options)) as updates:
+        # An operator's repair waits for other repairs until the deadline of its call cancels it.
+        async with aclosing(self._service.repair(keyspace, options, wait_seconds=REPAIR_SECONDS_MAX)) as updates:
             async for update in updates:
                 yield encode_report(pb.RepairUpdate(keyspace=keyspace), update)
 

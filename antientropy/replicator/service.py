@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Collection, Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from antientropy.core.modes import RepairMode
 from antientropy.core.repair_status import RepairStatus
@@ -105,7 +105,7 @@ class ReplicatorService(RepairService):
         return self.statuses[keyspace]
 
     async def repair(
-        self, keyspace: str, options: RepairOptions | None = None, **_: Any
+        self, keyspace: str, options: RepairOptions | None = None, *, wait_seconds: float | None = None
     ) -> AsyncGenerator[RepairUpdate, None]:
         """Repair the stores that ``options`` selects, by rule 1. Only the last update has a final state."""
         self._check_started()
@@ -116,7 +116,7 @@ class ReplicatorService(RepairService):
         with self._get_status(keyspace).announce_repair():
             for repeat_count in range(_REPEATS_MAX + 1):
                 peers, replaceable = self._choose_peers(keyspace, options, vanished), []
-                async with aclosing(self._repair_once(keyspace, options, peers)) as updates:
+                async with aclosing(self._repair_once(keyspace, options, peers, wait_seconds)) as updates:
                     async for update in updates:
                         if update.skipped and repeat_count < _REPEATS_MAX:
                             replaceable = await self._find_replaceable(keyspace, peers, update)
@@ -163,7 +163,7 @@ class ReplicatorService(RepairService):
         return replaceable
 
     async def _repair_once(
-        self, keyspace: str, options: RepairOptions, peers: Mapping[str, EndpointView]
+        self, keyspace: str, options: RepairOptions, peers: Mapping[str, EndpointView], wait_seconds: float | None
     ) -> AsyncGenerator[RepairUpdate, None]:
         """Repair with ``peers``, and record the outcome by rule 2."""
         shared = self._get_status(keyspace)
@@ -176,7 +176,7 @@ class ReplicatorService(RepairService):
         if is_attempt:
             shared.update(RepairStatus(attempt))
         try:
-            async with aclosing(self._follow(keyspace, options, ranges, None)) as updates:
+            async with aclosing(self._follow(keyspace, options, ranges, wait_seconds=wait_seconds)) as updates:
                 async for update in updates:
                     if update.is_last:
                         result = self._add_stores(keyspace, update)

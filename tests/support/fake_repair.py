@@ -180,7 +180,7 @@ class FakeRepairService:
             keyspace, Root(bytes(16), 10), 1, 4096, 3, REPLICAS, 3, 1.0, dict.fromkeys(REPLICAS, 1.0)
         )
 
-    async def repair(self, keyspace: str, options: RepairOptions) -> AsyncGenerator[RepairUpdate, None]:
+    async def repair(self, keyspace: str, options: RepairOptions, **_: object) -> AsyncGenerator[RepairUpdate, None]:
         self.calls.append(("repair", keyspace, options))
         self._check_keyspace(keyspace)
         self.add(make_repair_info())

@@ -33,6 +33,8 @@ class RepairContext:
     keyspace: str
     options: RepairOptions
     ranges: Sequence[SelectedRange]
+    wait_seconds: float
+    """How long to wait for a range that another repair holds."""
     config: RepairConfig
     replica: BaseReplica
     watermarks: WatermarkStore

@@ -284,7 +284,7 @@ class RepairCoordinator:
         """Decide how to continue with a group of which another repair holds at least one range."""
         waited_seconds = asyncio.get_running_loop().time() - wait.started_at
         reason = f"{error}; wait for that repair to finish, or cancel it"
-        if waited_seconds < (_SHARED_WAIT_SECONDS if len(group) > 1 else limits.LEASE_WAIT_SECONDS):
+        if waited_seconds < (_SHARED_WAIT_SECONDS if len(group) > 1 else self.context.wait_seconds):
             if not wait.conflict_count:
                 # Two repairs that took their ranges in the same order would conflict in every one of them.
                 self.context.random.shuffle(queue)

@@ -226,7 +226,8 @@ class ClusterRepair:
     async def _run_part(self, coordinator: str) -> None:
         options = self._build_part_options(coordinator)
         if coordinator == self._service.membership.local_endpoint:
-            async with aclosing(self._service.repair(self._keyspace, options)) as updates:
+            updates = self._service.repair(self._keyspace, options, wait_seconds=limits.REPAIR_SECONDS_MAX)
+            async with aclosing(updates):
                 async for update in updates:
                     self._record_update(coordinator, encode_report(pb.RepairUpdate(), update))
             return

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 
 import pytest
@@ -13,7 +13,7 @@ from commands import run_nodetool
 from kv_nodes import InProcessNodes, create_client, wait_until
 from replicated_dicts import Store
 
-from antientropy import RepairMode, RepairOptions, Row
+from antientropy import RepairMode, RepairOptions, Row, limits
 from antientropy.repair.history import RepairHistory
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.kvstore import KvStoreNode
@@ -158,16 +158,44 @@ async def test_fault_is_shown_once_and_its_repair_has_no_progress(nodes: InProce
     assert "%" not in (await nodes.nodetool(a, "repair_admin", "history", "--limit=1")).out
 
 
-async def test_key_of_a_replicator_is_taken_for_text(capsys: pytest.CaptureFixture[str]) -> None:
-    stores, seeds = [Store({"7": (1, "text"), 7: (1, "number")}), Store({})], tuple[str, ...]()
+@pytest.mark.parametrize(
+    ("argument", "keys"), [("7", ["7", b"7", 7]), ("-7", [-7]), ("é", ["é", "é".encode()]), ("\udcff", [b"\xff"])]
+)
+async def test_key_of_a_replicator_can_have_any_type(
+    capsys: pytest.CaptureFixture[str], argument: str, keys: list[object]
+) -> None:
+    stores, seeds = [Store(dict.fromkeys([*keys, "other", 8], (1, "value"))), Store({})], tuple[str, ...]()
     async with AsyncExitStack() as stack:
         for store in stores:
             store.attach(AsyncGossiper(GossipConfig.local(seeds=seeds)))
             seeds = ((await stack.enter_async_context(store.member)).endpoint,)
         await wait_until(lambda: all(len(store.member.members(alive=True)) == 2 for store in stores))
-        result = await run_nodetool(capsys, "repair", "--key=7", port=seeds[0].rpartition(":")[2])
-    result.assert_error(0, "text key")
-    assert stores[1].rows == {"7": (1, "text")}
+        command, port = ("repair", f"--key={argument}"), seeds[0].rpartition(":")[2]
+        assert (await run_nodetool(capsys, *command, "--validate", "--exit-code", port=port)).status == 3
+        result = await run_nodetool(capsys, *command, port=port)
+    assert (result.status, result.err, set(stores[1].rows)) == (0, "", set(keys))
+
+
+@pytest.mark.parametrize(("queried", "factor"), [("coordinator", 2), ("participant", 3), ("third node", 2)])
+async def test_repair_waits_for_another_until_its_own_timeout(
+    nodes: InProcessNodes, monkeypatch: pytest.MonkeyPatch, queried: str, factor: int
+) -> None:
+    a, b, c = await nodes.start_cluster("a", "b", "c", replication_factor=factor, repair_period_seconds=0)
+    node = {"coordinator": a, "participant": b, "third node": c}[queried]
+    keys, pair = (b"key%d" % number for number in range(100)), {a.gossiper.endpoint, b.gossiper.endpoint}
+    key = next(key for key in keys if pair <= set(a.sharded.replicas(key)))
+    a.store.apply([Row(key, 1, bytes(500_000))], from_repair=True)
+    monkeypatch.setattr(limits, "LEASE_WAIT_SECONDS", 0.0)  # A caller inside the library would give up immediately.
+    service = a.sharded.repair_service
+    service.throttle.set_limit(16_384)
+    async with aclosing(service.repair("kv")) as first:
+        while not (await anext(first)).rows_to_move:
+            pass
+        result = await nodes.nodetool(node, "repair", "--repair-timeout=4")
+        result.assert_error(1, "--repair-timeout")
+        assert "Waiting" in result.out
+        service.throttle.set_limit(None)
+        assert (await nodes.nodetool(node, "repair")).status == 0
 
 
 async def test_only_the_default_address_suggests_a_cluster_name(
