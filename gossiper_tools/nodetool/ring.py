@@ -104,20 +104,26 @@ def _describe_missing_quorum(view: DescribeRingResponse, partitions: Sequence[Pa
     )
 
 
-def list_dependent_partitions(view: DescribeRingResponse) -> list[Partition]:
-    """Return the partitions that have a quorum, but would lose it without the queried node.
-
-    This applies rule 2 of kvstore's ``quorum`` module here, so that it also works for a node of 0.1.0.
-    """
-    local_endpoints = {member.endpoint for member in view.members if member.host_id == view.host_id}
-    majority, partitions = view.replication_factor // 2 + 1, []
+def list_dependent_partitions(view: DescribeRingResponse, unusable_endpoints: set[str]) -> list[Partition]:
+    """Return the partitions that would lose a quorum without the queried node, by kvstore's ``quorum`` module."""
+    local = {member.endpoint for member in view.members if member.host_id == view.host_id}
+    factors = {view.replication_factor, *(member.replication_factor for member in view.members)}
+    read_factor = max(factors) if view.replication_factor == min(factors) else min(factors)
+    majority, missing_max = read_factor // 2 + 1, (min(factors) - 1) // 2
+    partitions = []
     for entry in view.partitions:
-        writable = [replica for replica in entry.replicas if get_enum_name(replica, "state") in {"filling", "complete"}]
-        remaining = [replica for replica in writable if replica.alive and replica.endpoint not in local_endpoints]
-        has_majority = sum(map(_is_complete, remaining)) >= majority
-        keeps_quorum = has_majority and len(writable) - len(remaining) <= view.replication_factor - majority
-        if entry.has_quorum and not keeps_quorum:
-            partitions.append(entry)
+        alive = {replica.endpoint for replica in entry.replicas if replica.alive}
+        owners = {replica.endpoint for replica in entry.replicas if replica.owner}
+        complete = {replica.endpoint for replica in entry.replicas if _is_complete(replica)}
+        filling = {replica.endpoint for replica in entry.replicas if get_enum_name(replica, "state") == "filling"}
+        lasting = min(owners, complete)  # Former owners are about to give up their copies.
+        remaining = alive - local - unusable_endpoints
+        for holders in complete, complete | filling:  # Reads can still have a quorum when writes have none.
+            has_quorum = len(complete & alive) >= majority and len(holders - alive) <= missing_max
+            keeps_quorum = len(lasting & remaining) >= majority and len(holders - remaining) <= missing_max
+            if local & holders and has_quorum and not keeps_quorum:
+                partitions.append(entry)
+                break
     return partitions
 
 

@@ -18,6 +18,7 @@ from gossiper_tools.nodetool.errors import (
     OutputError,
     UnreachableError,
 )
+from gossiper_tools.nodetool.members import list_members
 from gossiper_tools.nodetool.options import PORT_DEFAULT, Options, connect, node_command
 from gossiper_tools.nodetool.render import format_count, format_endpoints, to_single_line
 from gossiper_tools.nodetool.ring import (
@@ -323,21 +324,27 @@ def _check_drain(node: NodeClient) -> list[str]:
     """Return the warnings about stopping a node. Like Ceph's ``ok-to-stop``, this is advice and takes no lock.
 
     Raises:
-        NodetoolError: A partition would lose its quorum, because other nodes are down.
+        NodetoolError: A partition would lose its quorum.
     """
     ring = node.describe_ring()
     if ring is None or not node.query("GetNodeInfo").gossip_active:
         return []
-    partitions = list_dependent_partitions(ring)
+    # A node publishes its first load when it has opened its store, which may turn out to be empty.
+    unusable = {
+        member.endpoint
+        for member in list_members(node.query("GetClusterView"))
+        if member.load_bytes is None or (member.health_reason or "").startswith("store: ")
+    } | {member.endpoint for member in ring.members if not member.alive}
+    partitions = list_dependent_partitions(ring, unusable)
     if not partitions:
         return []
     subject = format_count(len(partitions), "partition")
-    down = {replica.endpoint for entry in partitions for replica in entry.replicas if not replica.alive}
-    if down and ring.replication_factor > 2:  # With fewer copies, no node could ever be drained.
-        raise NodetoolError(
-            f"not drained: {subject} would lose the quorum, because these nodes are down: "
-            f"{format_endpoints(sorted(down))}; start them first, or use --force"
-        )
+    # With fewer than three copies, no node could ever be drained.
+    if ring.replication_factor > 2 or any(member.replication_factor > 2 for member in ring.members):
+        reason = "too few complete copies would remain; wait for the handoff, add a node"
+        if needed := unusable & {replica.endpoint for entry in partitions for replica in entry.replicas}:
+            reason = f"these nodes are down or not serving: {format_endpoints(sorted(needed))}; bring them back first"
+        raise NodetoolError(f"not drained: {subject} would lose the quorum, because {reason}, or use --force")
     return [f"requests for {subject} fail until this node is back, because the other copies are not a quorum"]
 
 
@@ -347,7 +354,7 @@ def drain(options: Options, *, force: bool) -> None:
     """Stop serving clients and gossiping.
 
     Use this before an upgrade. To resume service, restart the node's process. A kvstore node is not drained, and the
-    exit status is 1, if a partition would lose its quorum because other nodes are down.
+    exit status is 1, if a partition would lose its quorum at a replication factor of three or more.
     """
     with connect(options, must_be_unique=True) as node:
         warnings = [] if force else _check_drain(node)
