@@ -11,7 +11,7 @@ from peerkit.metrics import Metrics
 TEXTS: Final = MappingProxyType(
     {
         "gossiper_members{liveness}": "Members that this node considers alive, suspect, down or unknown (not yet "
-        "confirmed), including itself. Members that have left are not counted.",
+        "confirmed), including itself. Members that have left or announced their stop are not counted.",
         "gossiper_messages_total{kind,direction}": "Gossip messages. kind is syn, ack, ack2, rumour, farewell, "
         "removal, receipt, watch, heartbeat, echo_request, echo_reply, indirect_echo_request, indirect_echo_ack, "
         "suspicion, view_request or view_reply. direction is sent or received.",

@@ -72,23 +72,60 @@ errors, overdue jobs, overdue repairs and lost partitions. Each alert's descript
 
 | Alert | Fires when |
 |---|---|
+| `MemberDown` | A member has been down for two minutes without having announced its stop. |
+| `NoMemberReports` | No member has reported for two minutes, because all are down, drained or unreachable. |
+| `KvstoreNodeIsDown` | A kvstore node has been down for five minutes. Stopped and drained nodes count too. |
+| `NoKvstoreNodeReports` | No kvstore node has reported for two minutes, although one did within the last day. |
 | `QuorumIsLost` | A kvstore node has seen partitions without a quorum for a minute. |
 | `RequestsFail` | More than 5% of kvstore's reads or writes have failed for three minutes. |
 | `PartitionsLackACopy` | Partitions have had fewer live copies than the replication factor for 30 minutes. |
 | `ReplicasStayApart` | The repairs or the pushes of a `Replicator` have kept failing for 15 minutes. |
 
-These four stay silent during a rolling restart of a cluster with three copies. A lost quorum also appears on the status
-page. It does not change `/readyz`, because a load balancer would then drop the surviving nodes too.
+No alert fires for a rollout, a recycled worker or a scale-down in which the members stop cleanly. The same holds for a
+rolling restart of kvstore with three copies, if each node returns within five minutes. A drained member no longer
+reports members, jobs or partitions, because its view of the cluster is out of date.
+
+A lost quorum also appears on the status page. It does not change `/readyz`, because a load balancer would then drop the
+surviving nodes too.
 
 `GossiperJobOverdue` fires when a periodic job has been [overdue](nodetool.md#check-the-jobs) for more than five
 minutes. Every member reports all jobs, so one `gossiper run --listen-web 7300` in the cluster is enough. That member
-also keeps reporting while all workers are down, even after a restart with its disk."""
+also keeps reporting while all workers are down, even after a restart with its disk.
+
+### Monitor several clusters
+
+Give every target the label `cluster`. The rules then evaluate each cluster separately, and their alerts have that
+label:
+
+```yaml
+scrape_configs:
+  - job_name: gossiper
+    static_configs:
+      - targets: ["127.0.0.1:7300"]
+        labels: { cluster: shop }
+      - targets: ["127.0.0.1:7301"]
+        labels: { cluster: search }
+```
+
+`NoMemberReports` cannot know which clusters should exist, so name them in its expression. Otherwise it stays silent as
+long as any cluster reports:
+
+```yaml
+- alert: NoMemberReports
+  expr: absent(gossiper_members{cluster="shop"}) or absent(gossiper_members{cluster="search"})
+  for: 2m
+  labels: { severity: critical }
+```"""
 METRICS_FOOTER = """
 ## Limits
 
 - Each node reports its own view of the cluster, and the views differ during a network partition. Scrape every node.
 - Counters restart at zero when the process restarts, so query them with `rate()` or `increase()`.
-- The alert rules and the dashboard assume one cluster. If Prometheus scrapes several, add a label filter."""
+- Each worker process has its own counters, so scrape it at its own port. If several workers reply at one port, their
+  counters seem to jump, which can raise false alerts.
+- If you stop a whole cluster and restart only some members, they count those that stopped after them as down. Remove
+  the members that will not return with `nodetool removenode`.
+- The dashboard assumes one cluster. If Prometheus scrapes several, add a filter on `cluster` to its queries."""
 
 ROOT = Path(__file__).resolve().parent.parent
 _VERSION_CHECK = re.compile(

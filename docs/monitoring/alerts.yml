@@ -1,16 +1,25 @@
 # Prometheus alerting rules. Include them with `rule_files: [alerts.yml]`. docs/metrics.md describes each metric.
+# The label `cluster` is optional. It separates several clusters in one Prometheus.
 groups:
   - name: gossiper
     rules:
       - alert: MemberDown
-        expr: max(gossiper_members{liveness="down"}) > 0
+        expr: max by (cluster) (gossiper_members{liveness="down"}) > 0
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} members are down"
           description: "Run nodetool status to list them, and nodetool why HOST:PORT to diagnose one."
+      - alert: NoMemberReports
+        # The other alerts resolve when the last member dies. With several clusters, use one absent() for each.
+        expr: absent(gossiper_members)
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "No member reports metrics"
+          description: "All members are down or drained, or Prometheus cannot reach them. Check its list of targets."
       - alert: NodeIsCutOff
-        expr: sum by (instance) (gossiper_members{liveness="alive"}) < 0.5 * sum by (instance) (gossiper_members)
+        expr: sum by (cluster, instance) (gossiper_members{liveness="alive"}) < 0.5 * sum by (cluster, instance) (gossiper_members)
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -44,7 +53,7 @@ groups:
     rules:
       - alert: GossiperJobOverdue
         # The retries of a period have started long before five minutes have passed.
-        expr: max by (role) (gossiper_job_overdue_seconds) > 300
+        expr: max by (cluster, role) (gossiper_job_overdue_seconds) > 300
         # A member that has just started knows only old runs.
         for: 1m
         labels: { severity: warning }
@@ -56,8 +65,8 @@ groups:
       - alert: ReplicasStayApart
         # The second part covers members whose automatic repairs are off.
         expr: |
-          max by (keyspace) (antientropy_replicator_repair_failing) > 0
-          or sum by (keyspace) (increase(antientropy_missed_pushes_total[3m])) > 0
+          max by (cluster, keyspace) (antientropy_replicator_repair_failing) > 0
+          or sum by (cluster, keyspace) (increase(antientropy_missed_pushes_total[3m])) > 0
         # A repair that a rollout has interrupted is repeated within minutes.
         for: 15m
         labels: { severity: warning }
@@ -67,14 +76,18 @@ groups:
   - name: sharding
     rules:
       - alert: QuorumIsLost
-        expr: max(kvstore_partitions_unavailable) > 0
+        expr: max by (cluster) (kvstore_partitions_unavailable) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} partitions have no quorum, so their requests fail"
           description: "Run nodetool status, and start or reconnect the nodes that it shows as down."
       - alert: PartitionsLackACopy
-        expr: max(kvstore_partitions_underreplicated) > 0
+        # Some copy is missing throughout a rolling restart, so the first part times each node that is down separately.
+        expr: |
+          max by (cluster) (kvstore_partitions_underreplicated)
+            * on (cluster) group_right() max by (cluster, endpoint) (kvstore_node_down) > 0
+          or on (cluster) max by (cluster) (kvstore_partitions_underreplicated) > 0
         for: 30m
         labels: { severity: warning }
         annotations:
@@ -88,7 +101,7 @@ groups:
           summary: "The handoff of {{ $labels.instance }} cannot finish"
           description: "Run nodetool netstats on that node to see what it is waiting for."
       - alert: PartitionsAreLost
-        expr: max(kvstore_partitions_lost) > 0
+        expr: max by (cluster) (kvstore_partitions_lost) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -96,11 +109,29 @@ groups:
           description: "Restore a store that has them, or accept the loss with nodetool recreate."
   - name: kvstore
     rules:
+      - alert: KvstoreNodeIsDown
+        # MemberDown ignores a node that has announced its stop, but that node still owns data.
+        expr: max by (cluster, endpoint) (kvstore_node_down) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The kvstore node {{ $labels.endpoint }} is stopped, drained or unreachable"
+          description: "Restart it. If it will not return, run nodetool removenode."
+      - alert: NoKvstoreNodeReports
+        # A member without a store, such as gossiper run, keeps NoMemberReports silent.
+        expr: |
+          count by (cluster) (last_over_time(kvstore_partitions_owned[1d]))
+          unless count by (cluster) (kvstore_partitions_owned)
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "No kvstore node reports metrics"
+          description: "Restart the nodes. If you have retired the store, silence this alert for a day."
       - alert: RequestsFail
         # A node that is stopping sends its clients to another. A client may also end a scan on purpose.
         expr: |
-          sum by (operation) (rate(kvstore_request_errors_total{operation!="scan", reason!~"invalid_request|stopping"}[2m]))
-          > 0.05 * sum by (operation) (rate(kvstore_request_seconds_count[2m]))
+          sum by (cluster, operation) (rate(kvstore_request_errors_total{operation!="scan", reason!~"invalid_request|stopping"}[2m]))
+          > 0.05 * sum by (cluster, operation) (rate(kvstore_request_seconds_count[2m]))
         for: 3m
         labels: { severity: critical }
         annotations:

@@ -8,17 +8,22 @@ from pathlib import Path
 
 import pytest
 import yaml
+from pages import find_code_blocks
+from skips import find_program
 
 pytestmark = pytest.mark.slow
 
 RULES_PATH = Path(__file__).resolve().parents[2] / "docs" / "monitoring" / "alerts.yml"
 #: One sample a minute for two hours, which is longer than any rule waits.
-ZERO, ONE, RISING = "0x120", "1x120", "0+1x120"
+ZERO, ONE, RISING, ENDING = "0x120", "1x120", "0+1x120", "1x10 stale"
 ALIVE, DOWN = 'gossiper_members{liveness="alive"}', 'gossiper_members{liveness="down"}'
-HEALTHY_SERIES = {ALIVE: "3x120", DOWN: ZERO, "kvstore_request_seconds_count": "0+100x120"}
+HEALTHY_SERIES = {ALIVE: "3x120", "kvstore_request_seconds_count": "0+100x120"}
 #: The alert, and the values of one series on a healthy node and on a node for which the alert must fire.
 CASES = [
     ("MemberDown", DOWN, ZERO, ONE),
+    ("NoMemberReports", ALIVE, ONE, ENDING),
+    ("KvstoreNodeIsDown", "kvstore_node_down", ZERO, ONE),
+    ("NoKvstoreNodeReports", "kvstore_partitions_owned", ONE, ENDING),
     ("NodeIsCutOff", DOWN, "2x120", "4x120"),
     ("NodeIsStalling", "gossiper_local_pauses_total", "9x120", RISING),
     ("NodeIsOverloaded", "gossiper_local_health_score", "2x120", "3x120"),
@@ -65,3 +70,41 @@ def test_alerts_fire_for_unhealthy_nodes_only(tmp_path: Path) -> None:
     for arguments in ("check", "rules", str(RULES_PATH)), ("test", "rules", str(path)):
         result = subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=60, check=False)
         assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_healthy_cluster_neither_hides_nor_shares_the_alerts_of_another(tmp_path: Path) -> None:
+    scraping, (replacement,) = map(yaml.safe_load, find_code_blocks("metrics.md", "yaml")[1:])
+    first, second = (entry["labels"]["cluster"] for entry in scraping["scrape_configs"][0]["static_configs"])
+    rules = yaml.safe_load(RULES_PATH.read_text())
+    for group in rules["groups"]:
+        group["rules"] = [
+            rule | replacement if rule["alert"] == replacement["alert"] else rule for rule in group["rules"]
+        ]
+    (tmp_path / "alerts.yml").write_text(yaml.safe_dump(rules))
+
+    def label_series(cluster: str, changes: dict[str, str]) -> list[dict[str, str]]:
+        series = []
+        for key, values in (HEALTHY_SERIES | changes).items():
+            name, _, labels = key.rstrip("}").partition("{")
+            series.append({"series": f'{name}{{cluster="{cluster}",{labels}}}', "values": values})
+        return series
+
+    tests = [
+        {
+            "interval": "1m",
+            "input_series": label_series(first, {name: healthy}) + label_series(second, {name: unhealthy}),
+            "promql_expr_test": [
+                {
+                    "expr": f'count by (cluster) (ALERTS{{alertname="{alert}", alertstate="firing"}})',
+                    "eval_time": "2h",
+                    "exp_samples": [{"labels": f'{{cluster="{second}"}}', "value": 1}],
+                }
+            ],
+        }
+        for alert, name, healthy, unhealthy in CASES
+    ]
+    path = tmp_path / "tests.yml"
+    path.write_text(yaml.safe_dump({"rule_files": ["alerts.yml"], "tests": tests}))
+    command = [find_program("promtool"), "test", "rules", str(path)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr

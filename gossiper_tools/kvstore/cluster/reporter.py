@@ -11,7 +11,7 @@ from typing import Final
 from antientropy.errors import StoreClosedError
 from antientropy.gossip import publish_changes
 from antientropy.stores.base import RowStore
-from gossiper import AsyncGossiper, GossipError
+from gossiper import AsyncGossiper, GossipError, Status
 from gossiper_tools.kvstore.cluster.handoff import Handoff, HandoffStatus
 from gossiper_tools.kvstore.cluster.replica import LocalReplica
 from gossiper_tools.kvstore.cluster.ring import DIGEST_KEY, JOINING_KEY, NO_DIGEST, Ring
@@ -62,6 +62,7 @@ class Reporter:
         self._blocked_since: float | None = None
         self._load_due_at = 0.0
         self._health_reason = ""
+        self._gauges: list[Sample] = []
 
     def report_start(self) -> None:
         """Keep requests away from a node that has not opened its roster yet."""
@@ -129,11 +130,17 @@ class Reporter:
             "kvstore_partitions_lost": len(self._ring.roster.find_lost_partitions()),
             "kvstore_handoff_blocked": int(bool(status.blocker)),
         }
-        for name, value in gauges.items():
-            self._gossiper.metrics.set(name, value, keyspace=self._keyspace)
+        self._gauges = [Sample(name, value, (("keyspace", self._keyspace),)) for name, value in gauges.items()] + [
+            Sample("kvstore_node_down", int(host_id not in live_members), (("endpoint", endpoint),))
+            for host_id, endpoint in self._ring.roster.endpoints.items()
+            if host_id not in live_members or host_id == self._ring.host_id
+        ]
 
     def collect_samples(self) -> Iterable[Sample]:
-        """Yield the metrics of the store, or nothing if it has been closed."""
+        """Yield the metrics of the cluster while gossip keeps them current, and those of the store while it is open."""
+        view = self._gossiper.member(self._gossiper.endpoint)
+        if view is not None and view.status not in {Status.SHUTDOWN, Status.LEFT}:
+            yield from self._gauges
         with suppress(StoreClosedError):
             yield Sample("kvstore_rows", self._store.row_count)
             yield Sample("kvstore_tombstones", self._store.tombstone_count)
