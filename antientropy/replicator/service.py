@@ -6,7 +6,7 @@ These rules hold:
    repeated with that one.
 2. Every repair is recorded in the shared status, whoever has started it. Any member can therefore summarize them, even
    after their coordinators have been recycled.
-3. An attempt that lacks only stores whose members are all down needs no retry, because their return requests a repair.
+3. An attempt that lacks only stores that have crashed needs no retry, because their return requests a repair.
 """
 
 from __future__ import annotations
@@ -192,7 +192,7 @@ class ReplicatorService(RepairService):
                 shared.update(RepairStatus(failed_at=attempt.started_at))
 
     def _lacks_only_down_stores(self, keyspace: str, result: RepairUpdate) -> bool:
-        stores = Stores(self._gossiper, keyspace).list_all().values()
+        stores = Stores(self._gossiper, keyspace).list_peers().values()  # A stopped store may never return.
         down_endpoints = {view.endpoint for views in stores if not any(map(is_up, views)) for view in views}
         return bool(result.skipped) and down_endpoints.issuperset(result.skipped)
 

@@ -136,7 +136,10 @@ class SharedStatus:
 
     @property
     def is_failing(self) -> bool:
-        """Whether the last repair of all rows and stores did not complete. Any thread may read this."""
+        """Whether the last repair of all rows and stores did not complete, and another can follow. Thread-safe."""
+        local = self.member.member(self.member.endpoint) if self.member.has_joined else None
+        if local is None or has_stopped(local) or not self._stores.list_peers():
+            return False  # A drained member, or the last store, will never see another repair.
         attempt, _, completion, failed_at = self.status
         if not attempt.has_ended and self.is_repairing:  # A retry must not reset an alert.
             return failed_at > completion.started_at

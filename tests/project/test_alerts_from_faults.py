@@ -261,3 +261,24 @@ def test_broken_store_fires_and_a_rollout_does_not(tmp_path: Path) -> None:
         assert read_gauges(stores, "unrepaired_seconds") == pytest.approx([60] * 2, abs=1)
 
     scraper.evaluate(tmp_path)
+
+
+@pytest.mark.parametrize(("count", "leaving", "is_drained"), [(2, 0, True), (2, 1, False), (3, 1, False)])
+def test_scale_down_during_a_repair_is_silent(tmp_path: Path, count: int, leaving: int, *, is_drained: bool) -> None:
+    scraper = Scraper()
+
+    @replicated_dicts.in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores = [replicated_dicts.SlowStore({}, HOUR) for _ in range(count)]
+        members = [await cluster.start_node(setup=store.attach, **SLOW_GOSSIP) for store in stores]
+        await scraper.observe(members, 3)
+        for store in stores:
+            store.scan_seconds = 30
+        repair = asyncio.create_task(stores[0].replicator.repair())
+        await asyncio.sleep(10)
+        await (drain(members[leaving]) if is_drained else cluster.stop(members.pop(leaving)))
+        await asyncio.gather(repair, return_exceptions=True)
+        await scraper.observe(members, 17)
+        scraper.expect(during="1h")
+
+    scraper.evaluate(tmp_path)
