@@ -85,6 +85,8 @@ No alert fires for a rollout, a recycled worker or a scale-down in which the mem
 rolling restart of kvstore with three copies, if each node returns within five minutes. A drained member no longer
 reports members, jobs or partitions, because its view of the cluster is out of date.
 
+The time of `PartitionsLackACopy` restarts when a node returns or is removed, so that the handoff can finish.
+
 A lost quorum also appears on the status page. It does not change `/readyz`, because a load balancer would then drop the
 surviving nodes too.
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import queue
 import threading
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from typing import Any, Final, NoReturn, Self, TypeVar
 
 import grpc
@@ -118,9 +118,7 @@ class NodeClient:
                 return None
             self.raise_call_error(error, _RING_SERVICE)
 
-    def follow_handoff(
-        self, method: str, timeout_seconds: float, **fields: Any
-    ) -> Generator[ring_pb2.HandoffUpdate, None, None]:
+    def follow_handoff(self, method: str, timeout_seconds: float, **fields: Any) -> Iterator[ring_pb2.HandoffUpdate]:
         """Call ``Decommission`` or ``Cleanup``.
 
         Yields:

@@ -218,7 +218,7 @@ def _find_key_ranges(node: NodeClient, keyspace: str, key: str) -> list[tuple[in
     """Return a range of one token for each stored key that the argument ``key`` can mean, in ascending order."""
     key_bytes = os.fsencode(key)
     stored_keys = [key_bytes]
-    # Only the store of a Replicator has no root. Its keys start with a byte for their type: str, bytes or int.
+    # Only the store of a Replicator has no root. Its keys start with a byte for their type, as in ``encode_row``.
     if node.describe_ring(keyspace) is None and not node.call_repair("DescribeReplica", keyspace=keyspace).root_digest:
         stored_keys = [b"s" + key_bytes, b"b" + key_bytes]
         with suppress(ValueError):
@@ -251,7 +251,9 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     is_flag=True,
     help="Repair only this node's primary ranges.",
 )
-@click.option("--key", metavar="KEY", help="Repair only this key, whether it is text, bytes or an integer.")
+@click.option(
+    "--key", metavar="KEY", help="Repair only this key. For a Replicator, it can be text, bytes or an integer."
+)
 @click.option("-st", "--start-token", type=parse_token, metavar="TOKEN", help="First token of the range, inclusive.")
 @click.option("-et", "--end-token", type=parse_token, metavar="TOKEN", help="Last token of the range, inclusive.")
 @click.option(

@@ -105,9 +105,13 @@ def _describe_missing_quorum(view: DescribeRingResponse, partitions: Sequence[Pa
 
 
 def list_dependent_partitions(view: DescribeRingResponse, unusable_endpoints: set[str]) -> list[Partition]:
-    """Return the partitions that would lose a quorum without the queried node, by kvstore's ``quorum`` module."""
+    """Return the partitions that would lose a quorum without the queried node.
+
+    This repeats the rules of kvstore's ``quorum`` module, which nodetool must not import. A test compares the two.
+    """
     local = {member.endpoint for member in view.members if member.host_id == view.host_id}
     factors = {view.replication_factor, *(member.replication_factor for member in view.members)}
+    # During a change of the factor, reads follow the old one, and writes the lower one.
     read_factor = max(factors) if view.replication_factor == min(factors) else min(factors)
     majority, missing_max = read_factor // 2 + 1, (min(factors) - 1) // 2
     partitions = []
@@ -116,11 +120,12 @@ def list_dependent_partitions(view: DescribeRingResponse, unusable_endpoints: se
         owners = {replica.endpoint for replica in entry.replicas if replica.owner}
         complete = {replica.endpoint for replica in entry.replicas if _is_complete(replica)}
         filling = {replica.endpoint for replica in entry.replicas if get_enum_name(replica, "state") == "filling"}
-        lasting = min(owners, complete)  # Former owners are about to give up their copies.
         remaining = alive - local - unusable_endpoints
+        # The owners need a majority too, because former owners are about to give up their copies.
+        keeps_majority = len(complete & remaining) >= majority and len(owners & remaining) >= majority
         for holders in complete, complete | filling:  # Reads can still have a quorum when writes have none.
             has_quorum = len(complete & alive) >= majority and len(holders - alive) <= missing_max
-            keeps_quorum = len(lasting & remaining) >= majority and len(holders - remaining) <= missing_max
+            keeps_quorum = keeps_majority and len(holders - remaining) <= missing_max
             if local & holders and has_quorum and not keeps_quorum:
                 partitions.append(entry)
                 break

@@ -6,7 +6,7 @@ import re
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -116,11 +116,8 @@ def _follow_handoff(
 ) -> HandoffUpdate:
     """Run ``Decommission`` or ``Cleanup`` under :func:`_show_progress`, and return the update that reports success."""
     total_count = 0
-    with (
-        _show_progress(options, timeout_seconds, continuation) as progress,
-        closing(node.follow_handoff(method, timeout_seconds, **fields)) as updates,
-    ):
-        for update in updates:
+    with _show_progress(options, timeout_seconds, continuation) as progress:
+        for update in node.follow_handoff(method, timeout_seconds, **fields):
             if update.done:
                 return update
             handoff = update.handoff
@@ -320,6 +317,16 @@ def recreate(options: Options, *, is_confirmed: bool) -> None:
         raise NodetoolError(f"{message}; run the command again", ExitStatus.PARTIAL_SUCCESS)
 
 
+def _find_unusable_stores(node: NodeClient) -> set[str]:
+    """Return the endpoints of the nodes that report an error of their store, or have not opened it yet."""
+    # A node publishes its first load when it has opened its store, which may turn out to be empty.
+    return {
+        member.endpoint
+        for member in list_members(node.query("GetClusterView"))
+        if member.load_bytes is None or (member.health_reason or "").startswith("store: ")
+    }
+
+
 def _check_drain(node: NodeClient) -> list[str]:
     """Return the warnings about stopping a node. Like Ceph's ``ok-to-stop``, this is advice and takes no lock.
 
@@ -329,19 +336,14 @@ def _check_drain(node: NodeClient) -> list[str]:
     ring = node.describe_ring()
     if ring is None or not node.query("GetNodeInfo").gossip_active:
         return []
-    # A node publishes its first load when it has opened its store, which may turn out to be empty.
-    unusable = {
-        member.endpoint
-        for member in list_members(node.query("GetClusterView"))
-        if member.load_bytes is None or (member.health_reason or "").startswith("store: ")
-    } | {member.endpoint for member in ring.members if not member.alive}
+    unusable = _find_unusable_stores(node) | {member.endpoint for member in ring.members if not member.alive}
     partitions = list_dependent_partitions(ring, unusable)
     if not partitions:
         return []
     subject = format_count(len(partitions), "partition")
     # With fewer than three copies, no node could ever be drained.
     if ring.replication_factor > 2 or any(member.replication_factor > 2 for member in ring.members):
-        reason = "too few complete copies would remain; wait for the handoff, add a node"
+        reason = "too few complete copies would remain; wait for the handoff or add a node"
         if needed := unusable & {replica.endpoint for entry in partitions for replica in entry.replicas}:
             reason = f"these nodes are down or not serving: {format_endpoints(sorted(needed))}; bring them back first"
         raise NodetoolError(f"not drained: {subject} would lose the quorum, because {reason}, or use --force")

@@ -294,7 +294,7 @@ class RepairCoordinator:
             # One leased range must not keep the others waiting.
             queue.extend([result] for result in group)
         elif error.endpoint:
-            # A faulty peer must not block the repair of the other replicas.
+            # A faulty peer must not block the repair of the other replicas for longer than the caller allows.
             self._record_peer_fault(group[0].selection, error.endpoint, f"was skipped: {reason}")
             group[0].peers.remove(error.endpoint)
             queue.appendleft(group)

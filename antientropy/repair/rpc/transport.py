@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, Protocol, cast
@@ -297,10 +297,14 @@ class GrpcConnection:
 
         with _translate_errors(message_timeout_seconds), ExitStack() as calls:
             async with self._channels.stream(self._endpoint, start, timeout_seconds) as call:
-                with suppress(asyncio.InvalidStateError):  # The peer has ended the call. Reading raises its status.
+                try:
                     async for request in requests:
                         async with asyncio.timeout(message_timeout_seconds):
                             await call.write(request)
+                except asyncio.InvalidStateError:
+                    # The peer ended the call while messages were still being sent. Reading raises its status.
+                    await call.read()
+                    raise
                 async with asyncio.timeout(message_timeout_seconds):
                     await call.done_writing()
                     response = await call.read()

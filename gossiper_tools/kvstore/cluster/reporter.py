@@ -34,7 +34,7 @@ _LOAD_INTERVALS: Final = 10
 #: The health reason of a node that lacks rows, but is not blocked. It never varies, because every change is an event.
 _LOADING_REASON: Final = "the store is loading its partitions"
 #: The start of every other health reason that this module sets. The remaining reasons belong to the application.
-_ERROR_PREFIX: Final = "store: "
+_ERROR_PREFIX: Final = "store: "  # `nodetool drain` recognizes this prefix, also on nodes of another release.
 
 
 class Reporter:

@@ -115,3 +115,5 @@ def test_check_agrees_with_the_quorums_of_the_nodes(old: int, new: int) -> None:
         view, alive = roster.views[0], {replica.endpoint for replica in partition.replicas if replica.alive}
         is_needed = any(check(alive) and not check(alive - {"a"}) for check in (view.is_read_quorum, view.is_available))
         assert bool(list_dependent_partitions(ring, set())) == is_needed, ring
+        partition.replicas[-1].owner = False  # A former owner must not make filling copies count as complete.
+        assert list_dependent_partitions(ring, set()) or not is_needed, ring
