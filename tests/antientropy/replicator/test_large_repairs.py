@@ -49,10 +49,34 @@ def test_rows_are_sorted_in_calls_of_a_bounded_size(coordinator: int) -> None:
         await stores[coordinator].repair()
         assert (target.rows, len(target.received)) == (source.rows, len(source.rows))
         assert all(call == sorted(call) for call in target.calls)
-        if stores[coordinator] is target:
-            assert sum(left > right for left, right in pairwise(target.received)) == 1  # The first chunk comes alone.
-        assert max(map(len, target.calls)) <= (2_048 if stores[coordinator] is target else 256)
+        assert sum(left > right for left, right in pairwise(target.received)) == 1  # The first chunk comes alone.
+        assert max(map(len, target.calls)) <= 2_048
         assert max(sum(len(key + value) for key, _, value in call) for call in target.calls) < 2**20
+
+
+def test_rows_from_a_third_replica_are_sorted() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        source, target, coordinator = await start(cluster, number_rows(3_000), {}, {})
+        await coordinator.repair()
+        assert target.rows == source.rows
+        assert list(map(len, target.calls)) == [256, 2_048, 696]
+        assert target.received[256:] == sorted(target.received[256:])
+
+
+@pytest.mark.parametrize("coordinator", [0, 2], ids=["push", "send"])
+def test_store_that_slows_down_after_the_first_chunk_is_filled(coordinator: int) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        source, target, _ = stores = await start(cluster, number_rows(6_000), {}, {})
+
+        def store_and_slow_down(rows: list[Any]) -> None:
+            target.store_rows(rows)
+            target.row_seconds = 0.03  # The second window takes longer than its sender waits.
+
+        target.merge = store_and_slow_down
+        await stores[coordinator].repair()
+        assert target.rows == source.rows
 
 
 def test_pushed_rows_keep_their_order() -> None:

@@ -1,4 +1,4 @@
-"""Collects the chunks of one fetch, so that an application's store gets many rows in the order of their keys.
+"""Collects the chunks of one transfer, so that an application's store gets many rows in the order of their keys.
 
 Rows arrive in token order. That is the order of a row store, which therefore gets each chunk immediately. For an
 application's database it is random, and makes every commit rewrite pages all over an index. These rules hold:
@@ -7,8 +7,6 @@ application's database it is random, and makes every commit rewrite pages all ov
 2. The first window is one chunk. Each further one has as many rows as the store has been merging in a few seconds. A
    repair reports no progress while a window is merged, so with a larger window, a slow store would seem to hang.
 3. A chunk that does not follow the previous one starts a new window, because ``merge`` must not get a key twice.
-
-The receiver of a Push call has no window, because its sender gives up unless the chunks are read steadily.
 """
 
 from __future__ import annotations
