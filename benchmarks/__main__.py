@@ -56,6 +56,7 @@ TIMED: Final = (
     "store_fill",
     "pushes",
     "store_scans",
+    "store_restart",
 )
 NAMES: Final = SIMULATED + TIMED
 #: The stored run of ``digests`` covers more than its default, because it supplies Cassandra's figures without Java.

@@ -41,13 +41,24 @@ class Node:
 
     gossiper: Gossiper
     replicator: Replicator
+    scan_count = 0
 
     @classmethod
-    def start(cls, path: Path, seeds: list[str]) -> str:
+    def start(cls, path: Path, seeds: list[str], interval_seconds: float | None = None) -> str:
         """Join the cluster, and return the endpoint."""
+
+        def count_and_scan() -> Iterator[Any]:
+            cls.scan_count += 1
+            return scan(path)
+
         cls.gossiper = Gossiper("benchmark", listen="127.0.0.1:0", seeds=seeds)
         cls.replicator = Replicator(
-            cls.gossiper, "kv", lambda: scan(path), lambda rows: merge(path, rows), interval_seconds=None
+            cls.gossiper,
+            "kv",
+            count_and_scan,
+            lambda rows: merge(path, rows),
+            store=path.name,
+            interval_seconds=interval_seconds,
         )
         cls.gossiper.start()
         if seeds:  # The first replica has nobody to wait for.
@@ -90,17 +101,21 @@ def read_peak_megabytes() -> float:
     return int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) * 1024 / 1e6
 
 
+def create_equal_stores(paths: list[Path], row_count: int, value_bytes: int) -> None:
+    rng = Random(1)
+    merge(paths[0], ((f"key{number:09}", time.time_ns(), rng.randbytes(value_bytes)) for number in range(row_count)))
+    for path in paths[1:]:
+        shutil.copy(paths[0], path)
+
+
 @contextmanager
 def start_replicas(row_count: int, value_bytes: int) -> Iterator[tuple[list[ProcessPoolExecutor], list[Path]]]:
-    context, rng = get_context("spawn"), Random(1)
+    context = get_context("spawn")
     with TemporaryDirectory() as directory, ProcessPoolExecutor(1, context) as a, ProcessPoolExecutor(1, context) as b:
         for node in a, b:
             node.submit(time.process_time)  # The first task starts the process, so that both import concurrently.
         paths = [Path(directory, name) for name in "ab"]
-        merge(
-            paths[0], ((f"key{number:09}", time.time_ns(), rng.randbytes(value_bytes)) for number in range(row_count))
-        )
-        shutil.copy(paths[0], paths[1])
+        create_equal_stores(paths, row_count, value_bytes)
         b.submit(Node.start, paths[1], [a.submit(Node.start, paths[0], []).result()]).result()
         yield [a, b], paths
         for node in a, b:

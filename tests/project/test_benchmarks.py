@@ -71,6 +71,14 @@ def test_filling_an_empty_replica_is_timed_alone() -> None:
 
 
 @pytest.mark.soak
+def test_restart_of_a_store_is_measured() -> None:
+    result = run_benchmark("store_restart", "--rows=2000")
+    assert result["scans"] >= 3, "both stores of the copy are scanned, and the merged rows are checked"
+    assert result["disk_megabytes_per_million"] >= 100, "a value has 100 bytes"
+    assert "scaled" in result["markdown"]
+
+
+@pytest.mark.soak
 def test_repairs_of_a_replicator_are_compared_with_a_bare_scan() -> None:
     result = run_benchmark("own_store", "--rows=2000", "--differences=10", "--runs=1", "--only=repairs")
     assert min(result["figures"].values()) > 0
