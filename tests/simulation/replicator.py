@@ -1,7 +1,8 @@
 """The simulation of a replicator: durable and volatile stores, whose workers write, fail and are replaced.
 
 Consecutive seeds run a rollout without other faults, one fault in a quiet cluster, and twice a mix of all faults. A
-single fault needs its own seeds, because in a mix, the repair that one fault causes conceals a missing one.
+single fault needs its own seeds, because in a mix, the repair that one fault causes conceals a missing one. Every
+eighth seed starts several stores together instead, with scans of up to five minutes.
 
 The oracle reads the stores directly. These are its invariants:
 
@@ -10,9 +11,10 @@ The oracle reads the stores directly. These are its invariants:
 ``false_receipt``   When ``deliver`` returns, that many other stores have the rows.
 ``ready_too_soon``  A new store is not ready without the old rows, while a store that has them is running.
 ``lost_write``      A rollout that waits for readiness loses no write.
+``blocked_repair``  Concurrent repairs of healthy stores complete, however long their scans take.
 ``no_convergence``  Five minutes after the faults, plus any backoff, all workers are ready, and every store has the
                     newest version that any has. Exempt are rejected and conflicting rows, and the writes of a worker
-                    that ended while it was cut off.
+                    that ended while it was cut off. Slow scans extend this time.
 ==================  ================================================================================================
 """
 
@@ -21,14 +23,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 from typing import Final
 
-from antientropy import AsyncReplicator, RepairError
+from antientropy import AsyncReplicator, RepairError, RepairState
 from antientropy.core.repair_status import RepairStatus
 from antientropy.gossip import build_gossip_key
 from gossiper import AsyncGossiper, DeliveryError
@@ -101,6 +103,8 @@ class ReplicatorSimulation:
         self._numbers = itertools.count(2)
         self._cut_off_endpoints: set[str] = set()
         self._tasks = asyncio.TaskGroup()
+        self._scan_seconds = 0.0
+        """The time over which the scan of a store that has rows yields them."""
 
     @property
     def message_count(self) -> int:
@@ -110,7 +114,8 @@ class ReplicatorSimulation:
     async def run(self, seconds: float) -> None:
         """Run the scenario of the seed. A mix of faults lasts for ``seconds``."""
         mix = partial(self._inject_faults, seconds)
-        scenarios: list[Callable[[], Awaitable[None]]] = [self._roll_out, self._inject_one_fault, mix, mix]
+        scenarios: list[Callable[[], Awaitable[None]]] = [self._roll_out, self._inject_one_fault, mix, mix] * 2
+        scenarios[-1] = self._scale_up_with_slow_scans
         latency_seconds = self._random.choice([0.001, 0.02, 0.1])
         self._cluster.network.faults = lambda _: Fault(FaultKind.DELAY, latency_seconds * self._random.random() ** 3)
         try:
@@ -168,7 +173,35 @@ class ReplicatorSimulation:
         await self._heal()
         await self._converge()
 
+    async def _scale_up_with_slow_scans(self) -> None:
+        """Start stores together, beside either one fault or two repairs that must complete."""
+        random, old_workers = self._random, list(self._workers)
+        self._scan_seconds = random.choice([20, 70, 70, 130, 300])
+        self._record("slow scans", self._scan_seconds)
+        writer = self._tasks.create_task(self._keep_writing(self._scan_seconds / 4))
+        await asyncio.gather(*(self._add_store() for _ in range(random.randint(2, 3))))
+        await asyncio.sleep(10 + self._scan_seconds * random.random())
+        if random.random() < 0.5:
+            await random.choice([self._crash, self._recycle, self._pause])()
+        else:
+            repairs = [self._tasks.create_task(self._repair(worker)) for worker in random.choices(old_workers, k=2)]
+            await self._wait_until(lambda: all(task.done() for task in repairs), self._compute_settle_seconds(), 1)
+        writer.cancel()
+        await self._converge()
+
     # --- the oracle ---
+
+    async def _repair(self, worker: Worker) -> None:
+        try:
+            result = await worker.replicator.repair()
+        except RepairError as error:
+            raise Violation("blocked_repair", str(error)) from None
+        if result.state is not RepairState.COMPLETED:
+            raise Violation("blocked_repair", result.message)
+
+    def _compute_settle_seconds(self) -> float:
+        """Allow two repairs for each store, one after another, each with a scan and a check."""
+        return _SETTLE_SECONDS + 4 * len(self._list_stores()) * self._scan_seconds
 
     def _check_readiness(self) -> None:
         for worker in self._workers:
@@ -197,7 +230,7 @@ class ReplicatorSimulation:
         return status.compute_delay_seconds(_REPAIR_INTERVAL_SECONDS) if status.is_owed else 0.0
 
     async def _converge(self) -> None:
-        seconds = _SETTLE_SECONDS + max(map(self._read_backoff_seconds, self._workers))
+        seconds = self._compute_settle_seconds() + max(map(self._read_backoff_seconds, self._workers))
         await self._wait_until(lambda: not self._list_problems(), seconds, 0.5)
 
     async def _wait_until(self, condition: Callable[[], bool], seconds: float, poll_seconds: float) -> None:
@@ -213,13 +246,16 @@ class ReplicatorSimulation:
 
     # --- the application ---
 
-    async def _scan(self, store: Store) -> list[Row]:
+    async def _scan(self, store: Store) -> AsyncIterator[Row]:
         await asyncio.sleep(store.call_seconds / 2)
         rows = list(store.rows.values())
         await asyncio.sleep(store.call_seconds / 2)
         if "scan" in store.failing_functions:
             raise ConnectionError
-        return rows
+        for row in rows:
+            yield row
+            if self._scan_seconds:
+                await asyncio.sleep(self._scan_seconds / max(len(rows), len(_OLD_ROWS)))
 
     async def _merge(self, store: Store, rows: list[Row]) -> None:
         if invented := set(rows) - self._written:  # The replicator would catch an exception from this task.

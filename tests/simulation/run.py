@@ -35,6 +35,8 @@ from tests.simulation.world import World
 
 #: The virtual time after the fault phase within which the run must finish.
 _FINISH_TIMEOUT_SECONDS: Final = 3_600.0
+#: The same for a map or a replicator, whose own deadlines grow with the time of a scan.
+_ATTACHMENT_TIMEOUT_SECONDS: Final = 20_000.0
 #: How long all standalone gossipers are suspended after they start, and how long they then get to reconnect.
 _SUSPENDED_SECONDS: Final = 60.0
 _RECONNECT_SECONDS: Final = 5.0
@@ -96,7 +98,7 @@ def _run_attachment_seed(options: Options) -> SeedResult:
     with tempfile.TemporaryDirectory(prefix="simulation-") as directory, _disable_logging_and_fsync():
         simulation = MapSimulation(options.seed, Path(directory)) if options.map else ReplicatorSimulation(options.seed)
         try:
-            run_virtual(simulation.run(options.seconds))
+            run_virtual(simulation.run(options.seconds), limit_seconds=options.seconds + _ATTACHMENT_TIMEOUT_SECONDS)
         except Violation as error:
             violation = error
         except Exception:  # noqa: BLE001 - any exception from the code under test is a finding for this seed
