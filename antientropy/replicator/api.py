@@ -346,12 +346,14 @@ class Replicator(_ReplicatorBase[Gossiper]):
     def repair(self) -> RepairUpdate:
         """Repair all replicas of the keyspace, as ``nodetool repair`` does, and wait for the result.
 
+        If another repair is using one of the members, this one waits for as long as the other makes progress.
+
         Returns:
             The outcome. Its ``state`` is ``RepairState.COMPLETED`` only if nothing failed, and its ``message`` names
             what did.
 
         Raises:
-            RepairError: The gossiper is not running or has not joined, or its previous repair did not finish in time.
+            RepairError: The gossiper is not running or has not joined.
         """
         return self._gossiper.run_async(lambda _: self._repair())
 
@@ -406,11 +408,13 @@ class AsyncReplicator(_ReplicatorBase[AsyncGossiper]):
     async def repair(self) -> RepairUpdate:
         """Repair all replicas of the keyspace, as ``nodetool repair`` does, and wait for the result.
 
+        If another repair is using one of the members, this one waits for as long as the other makes progress.
+
         Returns:
             The outcome. Its ``state`` is ``RepairState.COMPLETED`` only if nothing failed, and its ``message`` names
             what did.
 
         Raises:
-            RepairError: The gossiper is not running or has not joined, or its previous repair did not finish in time.
+            RepairError: The gossiper is not running or has not joined.
         """
         return await self._repair()

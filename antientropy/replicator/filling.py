@@ -11,12 +11,14 @@ Each member gossips a :class:`~antientropy.replicator.replicas.Mark`. A *copy* i
 4. A copy counts only if its source has not restarted meanwhile, because the source may have lost its rows.
 5. A copy may skip single rows. An outage of the local database also skips rows, so ``merge`` must accept another row
    afterward, and a second copy must do no better. The same limit holds for rows that ``merge`` drops silently.
-6. The oldest worker of a store copies, and the others adopt its state. If any of them has found no rows, it had none.
-   The peers remember that for a worker that starts after all others have ended.
+6. One worker of a store copies, and the others adopt its state. If any of them has found no rows, it had none. The
+   peers remember that for a worker that starts after all others have ended.
 7. Workers merge no push until they know whether their store had rows, or each could take the other's for old ones.
 8. A copy starts once the other members push to this store. One that stopped before it knew of the store could
    otherwise send its last rows only to the source, after the scan.
 9. After a fault, the source may lack writes that only other stores have. A new store then also repairs with those.
+10. The oldest worker copies first. If it ends, the youngest takes over, because the next oldest is recycled next. The
+    worker that copies gossips a claim, so that the others leave the copy to it.
 """
 
 from __future__ import annotations
@@ -27,12 +29,14 @@ from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, cast
 
 from antientropy.errors import RepairError, StoreError
+from antientropy.gossip import build_gossip_key, publish_changes
+from antientropy.repair.coordinator.scans import TURN_WAIT_PREFIX
 from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate, RowFault
 from antientropy.replicator.calls import Description, fetch_description
-from antientropy.replicator.replicas import Mark, Stores, get_identity, get_preference, is_up
+from antientropy.replicator.replicas import Mark, Stores, get_identity, get_preference, get_scan_preference, is_up
 from antientropy.replicator.service import ReplicatorService
 from antientropy.replicator.triggers import finish_repair
 from gossiper import CallError, EndpointView, GossipError
@@ -56,6 +60,8 @@ _REJECTED_SHARE_MAX: Final = 0.1
 _SURVEY_SECONDS: Final = 1.0
 #: The number of gossip intervals in which a source must be found alive.
 _PROBE_INTERVALS_MAX: Final = 3
+#: The number of gossip intervals that each worker gets to publish its claim, by rule 10.
+_CLAIM_INTERVALS: Final = 3
 #: The deadline for the reply by rule 4, without which the whole copy is repeated.
 _CONFIRM_SECONDS: Final = 10.0
 #: The bounds of the time between two checks of the peers. Most waits are over within milliseconds.
@@ -89,8 +95,10 @@ class Filler:
         self._stores = Stores(self._member, keyspace)
         self._clock = asyncio.get_running_loop().time
         self._is_filled = False
-        self._has_followed = False
-        """Whether this worker has waited for another that was filling the store."""
+        self._claim_key = build_gossip_key("FILLED_BY_", keyspace)
+        self._followed: EndpointView | None = None
+        """The other worker that this one has last seen filling the store, if there was one."""
+        self._unclaimed_since = math.inf
         self._backoffs: dict[str, _Backoff] = {}
         self._source_seen_at: dict[str, float] = {}
         """The last time at which each filled store was seen up, or catching up after a restart."""
@@ -114,16 +122,16 @@ class Filler:
         finally:
             announcement.cancel()
         self._is_filled = True
-        await self._publish(Mark.FILLED)
+        await self._publish({self._stores.mark_key: Mark.FILLED.value, self._claim_key: None})
 
     async def _announce_if_empty(self) -> None:
         while self._prior_rows.exist is not False:  # noqa: ASYNC110 - a scan, a push or a peer can decide this
             await asyncio.sleep(_POLL_SECONDS_MIN)
-        await self._publish(Mark.EMPTY)
+        await self._publish({self._stores.mark_key: Mark.EMPTY.value})
 
-    async def _publish(self, mark: Mark) -> None:
+    async def _publish(self, values: dict[str, str | None]) -> None:
         with suppress(GossipError):  # Peers also ask a member whose mark says that it is filling.
-            await self._member.publish({self._stores.mark_key: mark.value})
+            await self._member.publish(values)
 
     def close(self) -> None:
         """Stop withholding readiness and pushes."""
@@ -156,17 +164,31 @@ class Filler:
             return True
         if answers := [reply.had_rows for reply in replies.values() if reply.had_rows is not None]:
             self._conclude(had_rows=all(answers) and self._prior_rows.answer_for_workers is not False)
-        filling = [get_identity(view) for view in workers if self._stores.is_filling(view)]
-        _, oldest = min([(self._member.generation, self._member.endpoint), *filling])
-        if oldest == self._member.endpoint:
-            if self._has_followed and self._prior_rows.exist is None:
+        if self._should_copy(list(filter(self._stores.is_filling, workers))):
+            with suppress(GossipError):  # Without the claim, another worker copies too.
+                await publish_changes(self._member, {self._claim_key: "1"})
+            if self._followed and self._prior_rows.exist is None:
                 self._conclude(had_rows=False)  # Any rows may come from the worker that has ended.
             return await self._try_next_source()
-        if oldest in replies:
-            self._has_followed = True
-            self._set_wait_reason(replies[oldest].wait_reason)
-            self._set_progress(replies[oldest].progress)
+        if self._followed and (reply := replies.get(self._followed.endpoint)):
+            self._set_wait_reason(reply.wait_reason)
+            self._set_progress(reply.progress)
         return False
+
+    def _should_copy(self, others: list[EndpointView]) -> bool:
+        """Apply rule 10 to this worker and the others that are filling, and record which of them it follows."""
+        local = cast("EndpointView", self._member.member(self._member.endpoint))
+        workers = sorted([local, *others], key=get_identity)
+        claimant = next((view for view in workers if view.get(self._claim_key)), None)
+        copier = claimant or self._followed or workers[0]
+        if copier is local:
+            return True
+        self._followed = copier
+        self._unclaimed_since = math.inf if claimant else min(self._unclaimed_since, self._clock())
+        # Each worker claims after a delay, instead of waiting for a particular one that may run 0.2.0 and never claim.
+        rank = sorted(workers, key=lambda view: get_scan_preference(view, [copier])).index(local)
+        delay_seconds = (rank + 1) * _CLAIM_INTERVALS * self._member.config.interval_seconds
+        return self._clock() >= self._unclaimed_since + delay_seconds
 
     # --- choosing a source ---
 
@@ -255,7 +277,7 @@ class Filler:
             "stopping it ends the wait, but gives up the rows that only it has"
         )
         await self._survey_peers()
-        problem = await self._copy([views[0].endpoint], is_retry=name in self._backoffs)
+        problem = await self._copy([min(views, key=get_scan_preference).endpoint], is_retry=name in self._backoffs)
         if not problem and not await self._is_any_running(views):
             problem = "it has stopped or restarted"
         if not problem or not self._backoffs:  # A request for each retry would end the backoff of the repairs.
@@ -269,8 +291,14 @@ class Filler:
 
     async def _copy(self, endpoints: list[str], *, is_retry: bool) -> str:
         """Copy by rule 5, and return the reason why that has not filled the store, or an empty string."""
+        reason = self._wait_reason
 
         def report_progress(update: RepairUpdate) -> None:
+            if update.message.startswith(TURN_WAIT_PREFIX):
+                obstacle = update.message.removeprefix(TURN_WAIT_PREFIX)
+                self._set_wait_reason(f"waiting for a turn to repair the keyspace {self._keyspace}: {obstacle}")
+            elif update.message:
+                self._set_wait_reason(reason)
             if not is_retry or update.statistics.rows_optimal:  # Failing again must not prolong start().
                 self._set_progress(self._progress + 1)
 
@@ -308,7 +336,9 @@ class Filler:
         if self._prior_rows.exist or not self._shared.has_unrepaired_miss:
             return
         filled = await self._find_filled(self._stores.list_peers())
-        endpoints = {name: views[0].endpoint for name, views in filled.items() if is_up(views[0])}
+        endpoints = {
+            name: min(views, key=get_scan_preference).endpoint for name, views in filled.items() if is_up(views[0])
+        }
         if endpoints.keys() - {source} and (problem := await self._copy(list(endpoints.values()), is_retry=False)):
             logger.warning("keyspace %s may lack writes that its source has missed: %s", self._keyspace, problem)
 

@@ -6,7 +6,7 @@ member that gives no name has a store of its own, which is named after its endpo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from enum import Enum
 
 from antientropy.core.tokens import TokenRange
@@ -44,6 +44,16 @@ def get_identity(view: EndpointView) -> tuple[int, str]:
 def get_preference(view: EndpointView) -> tuple[object, ...]:
     """Return a sort key that puts the member first that is most likely to reply, and to have all rows."""
     return not view.alive, not view.serving, *get_identity(view)
+
+
+def get_scan_preference(view: EndpointView, vanished: Collection[EndpointView] = ()) -> tuple[object, ...]:
+    """Return a sort key that puts the member of a store first that is most likely to outlive a repair.
+
+    That is the youngest, because servers recycle their oldest worker. It may be a short script, however. If members
+    have ``vanished`` during earlier attempts, those that were running before them are therefore preferred.
+    """
+    is_newcomer = any(view.generation >= other.generation for other in vanished)
+    return not view.alive, not view.serving, is_newcomer, -view.generation, view.endpoint
 
 
 class Stores:

@@ -28,7 +28,14 @@ from antientropy.repair.rpc.transport import PeerTransport
 from antientropy.repair.service import RepairService
 from antientropy.replica.scanned import ScannedReplica
 from antientropy.replicator.calls import is_receiving
-from antientropy.replicator.replicas import GossipMembership, Stores, get_identity, has_stopped, is_up
+from antientropy.replicator.replicas import (
+    GossipMembership,
+    Stores,
+    get_identity,
+    get_scan_preference,
+    has_stopped,
+    is_up,
+)
 from antientropy.replicator.status import SharedStatus
 from antientropy.stores.application import ApplicationStore
 from gossiper import AsyncGossiper, EndpointView, Gossiper
@@ -138,12 +145,14 @@ class ReplicatorService(RepairService):
         self, keyspace: str, options: RepairOptions, vanished: Collection[EndpointView]
     ) -> dict[str, EndpointView]:
         """Return one member for each other store. A member that ``options`` names represents its store."""
+        stores = Stores(self._gossiper, keyspace)
 
-        def rank(view: EndpointView) -> tuple[bool, bool]:
-            is_unusable = not view.alive or get_identity(view) in map(get_identity, vanished)
-            return get_aliases(view.endpoint).isdisjoint(options.peers), is_unusable
+        def rank(view: EndpointView) -> tuple[object, ...]:
+            lost = [other for other in vanished if stores.get_name(other) == stores.get_name(view)]
+            is_unusable = not view.alive or get_identity(view) in map(get_identity, lost)
+            return get_aliases(view.endpoint).isdisjoint(options.peers), is_unusable, get_scan_preference(view, lost)
 
-        return {name: min(views, key=rank) for name, views in Stores(self._gossiper, keyspace).list_peers().items()}
+        return {name: min(views, key=rank) for name, views in stores.list_peers().items()}
 
     async def _find_replaceable(
         self, keyspace: str, peers: Mapping[str, EndpointView], result: RepairUpdate

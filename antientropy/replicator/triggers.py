@@ -5,6 +5,8 @@ These rules hold:
 1. A repair that is due waits while any member is coordinating another, which would only block it.
 2. Every member may start a due repair, because any of them may be paused. They take turns. After a failure, another
    store goes first, because the coordinator's own may be the cause.
+3. The youngest member of a store goes first, because the oldest is recycled next. Once all stores have failed, the next
+   member does, because the youngest may be a short script.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from contextlib import aclosing, suppress
 
 from antientropy.errors import RepairError, RepairRequestError, StoreError
 from antientropy.repair.models import RepairState, RepairUpdate
-from antientropy.replicator.replicas import Stores
+from antientropy.replicator.replicas import Stores, get_scan_preference
 from antientropy.replicator.status import SharedStatus
 from gossiper import AsyncGossiper
 from peerkit.logs import get_logger
@@ -69,11 +71,12 @@ class RepairTriggers:
     def _find_rank(self) -> int:
         """Return the number of members whose turn comes first. The first member of each store precedes the second."""
         stores = [views for _, views in sorted(self._stores.list_all().items()) if views[0].alive]
+        failure_count = self._shared.status.attempt.failure_count
         for store_rank, views in enumerate(stores):
-            for member_rank, view in enumerate(views):
-                if view.endpoint == self._member.endpoint:
-                    rotated_rank = (store_rank - self._shared.status.attempt.failure_count) % len(stores)
-                    return member_rank * len(stores) + rotated_rank
+            endpoints = [view.endpoint for view in sorted(views, key=get_scan_preference) if view.alive]
+            if self._member.endpoint in endpoints:
+                member_rank = (endpoints.index(self._member.endpoint) - failure_count // len(stores)) % len(endpoints)
+                return member_rank * len(stores) + (store_rank - failure_count) % len(stores)
         return len(stores)
 
     async def _try_repair(self) -> str:

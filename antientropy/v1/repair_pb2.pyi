@@ -62,21 +62,31 @@ class ScanRequest(_message.Message):
     KEYSPACE_FIELD_NUMBER: _builtins.int
     SCAN_FIELD_NUMBER: _builtins.int
     IS_CHECK_FIELD_NUMBER: _builtins.int
+    TURN_FOR_FIELD_NUMBER: _builtins.int
+    HELD_TURN_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     scan: _builtins.int
     """The ID of the scan. Repeating the request renews the scan's lease, without which its copy of the rows is deleted."""
     is_check: _builtins.bool
     """Whether to check that the store has the rows that the repair has assumed, instead of copying and indexing them."""
+    turn_for: _builtins.str
+    """The endpoint of the coordinator, if it only asks for its turn or renews it. A request without this starts the scan.
+    0.2.0 has no turns, and starts the scan in either case.
+    """
+    held_turn: _builtins.int
+    """The ID of a scan that must still have the turn, or 0."""
     def __init__(
         self,
         *,
         keyspace: _builtins.str = ...,
         scan: _builtins.int = ...,
         is_check: _builtins.bool = ...,
+        turn_for: _builtins.str = ...,
+        held_turn: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_check", b"is_check", "keyspace", b"keyspace", "scan", b"scan"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held_turn", b"held_turn", "is_check", b"is_check", "keyspace", b"keyspace", "scan", b"scan", "turn_for", b"turn_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -89,20 +99,24 @@ class ScanResponse(_message.Message):
     ROWS_READ_FIELD_NUMBER: _builtins.int
     IS_FINISHED_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
     rows_read: _builtins.int
     is_finished: _builtins.bool
     error: _builtins.str
     """The reason why a finished scan has failed, or empty."""
+    waits_for: _builtins.str
+    """The coordinator of the repair whose turn this scan is waiting for, or empty."""
     def __init__(
         self,
         *,
         rows_read: _builtins.int = ...,
         is_finished: _builtins.bool = ...,
         error: _builtins.str = ...,
+        waits_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "is_finished", b"is_finished", "rows_read", b"rows_read"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "is_finished", b"is_finished", "rows_read", b"rows_read", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -69,7 +69,7 @@ class RepairPeerServiceStub:
     Heartbeat: _grpc.UnaryUnaryMultiCallable[_repair_pb2.HeartbeatRequest, _repair_pb2.HeartbeatResponse]
     """Renews the lease of a session."""
     Close: _grpc.UnaryUnaryMultiCallable[_repair_pb2.CloseRequest, _repair_pb2.CloseResponse]
-    """Releases the snapshot and the lease of a session. An unknown session is not an error."""
+    """Releases the snapshot and the lease of a session, or the turn of the scan with this ID. An unknown ID is not an error."""
 
 @_typing.type_check_only
 class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
@@ -103,7 +103,7 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     Heartbeat: _aio.UnaryUnaryMultiCallable[_repair_pb2.HeartbeatRequest, _repair_pb2.HeartbeatResponse]  # type: ignore[assignment]
     """Renews the lease of a session."""
     Close: _aio.UnaryUnaryMultiCallable[_repair_pb2.CloseRequest, _repair_pb2.CloseResponse]  # type: ignore[assignment]
-    """Releases the snapshot and the lease of a session. An unknown session is not an error."""
+    """Releases the snapshot and the lease of a session, or the turn of the scan with this ID. An unknown ID is not an error."""
 
 class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -212,6 +212,6 @@ class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repair_pb2.CloseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repair_pb2.CloseResponse, _abc.Awaitable[_repair_pb2.CloseResponse]]:
-        """Releases the snapshot and the lease of a session. An unknown session is not an error."""
+        """Releases the snapshot and the lease of a session, or the turn of the scan with this ID. An unknown ID is not an error."""
 
 def add_RepairPeerServiceServicer_to_server(servicer: RepairPeerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -18,6 +18,8 @@ HOUR = 3600.0
 class Store:
     """A dict, and the member that serves it last. Several members can serve it if it has a ``name``."""
 
+    replicator_type = AsyncReplicator
+
     def __init__(
         self, rows: Rows, interval_seconds: float | None = None, keyspace: str = "kv", name: str | None = None
     ) -> None:
@@ -32,7 +34,7 @@ class Store:
 
     def attach(self, member: AsyncGossiper) -> None:
         self.member = member
-        self.replicator = self.replicators[member] = AsyncReplicator(
+        self.replicator = self.replicators[member] = self.replicator_type(
             member, self.keyspace, self._scan, self._merge, store=self.name, interval_seconds=self.interval_seconds
         )
 

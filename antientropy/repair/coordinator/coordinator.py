@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -114,6 +114,8 @@ class RepairCoordinator:
         self._repaired_version = compute_repair_version(context.config, self.progress.started_at)
         """The repaired watermark to record if this repair completes, or 0 if versions are not timestamps."""
         self._batch_client = BatchClient(context, self.progress, self._repaired_version)
+        self._scan_client = ScanClient(context, self.progress)
+        self._lease_wait_seconds = context.wait_seconds
         self._synced: list[SelectedRange] = []
         """The ranges that ``on_synced`` has yet to receive, with the peers on which they are in sync."""
         self.on_synced: RepairedCallback | None = None
@@ -155,11 +157,10 @@ class RepairCoordinator:
             StoreError: The local store failed. Rows that were already applied are kept.
         """
         try:
-            async with asyncio.timeout(limits.REPAIR_SECONDS_MAX):
-                with ExitStack() as cleanup:
-                    await self._prepare(cleanup)
-                    await self._repair_unequal_ranges(await self._validate())
-                    await self._check_rows()
+            async with asyncio.timeout(limits.REPAIR_SECONDS_MAX), aclosing(self._scan_client):
+                await self._prepare()
+                await self._repair_unequal_ranges(await self._validate())
+                await self._check_rows()
             self.progress.finish(*self._summarize_outcome())
         except asyncio.CancelledError:
             message = f"Repair cancelled: {self.cancel_reason}" if self.cancel_reason else "Repair cancelled"
@@ -175,7 +176,7 @@ class RepairCoordinator:
         finally:
             self._history.add_repair(self.info)
 
-    async def _prepare(self, cleanup: ExitStack) -> None:
+    async def _prepare(self) -> None:
         context = self.context
         scope = f", {len(context.ranges)} token ranges"
         if len(context.ranges) == 1:
@@ -185,7 +186,7 @@ class RepairCoordinator:
         for endpoint in self._down_peers:
             self.progress.report(f"{endpoint} is down and will be skipped in this repair")
         if context.replica.is_scanned:
-            await self._scan(cleanup.enter_context(closing(ScanClient(context, self.progress, is_check=False))))
+            await self._scan()
             return
         await wait_for_index(context.replica, self.progress)
         if context.options.full:
@@ -193,10 +194,14 @@ class RepairCoordinator:
             epoch = await context.run_in_thread(lambda: context.replica.epoch)
             await rebuild_index(context.replica, next_epoch(epoch), self.progress)
 
-    async def _scan(self, client: ScanClient) -> None:
+    async def _scan(self) -> None:
         """Have each replica copy its rows, and exclude the peers that cannot."""
-        local_endpoint = self.context.local_endpoint
-        failures = await client.run(self.context.participants - {local_endpoint, *self._failed_peers})
+        context, local_endpoint, clock = self.context, self.context.local_endpoint, asyncio.get_running_loop().time
+        started_at = clock()
+        failures = await self._scan_client.scan(context.participants - self._failed_peers.keys())
+        # A member of 0.2.0 has no turns. It may run a scan and a check for every store before it accepts a session.
+        store_count = len(context.membership.ranges(context.keyspace)[0].replicas)
+        self._lease_wait_seconds += 2 * store_count * (clock() - started_at)
         if local_endpoint in failures:
             raise StoreError(failures[local_endpoint].removeprefix("failed: "))
         for endpoint, reason in failures.items():
@@ -207,8 +212,8 @@ class RepairCoordinator:
         context = self.context
         if not (context.options.full or context.replica.is_scanned):
             return
-        client = ScanClient(context, self.progress, is_check=True)
-        failures = await client.run(self._participating_peers - self._failed_peers.keys())
+        peers = self._participating_peers - self._failed_peers.keys()
+        failures = await self._scan_client.check({context.local_endpoint, *peers})
         for endpoint, reason in failures.items():
             self._exclude_peer(endpoint, reason)
         self._may_confirm = not failures
@@ -284,7 +289,7 @@ class RepairCoordinator:
         """Decide how to continue with a group of which another repair holds at least one range."""
         waited_seconds = asyncio.get_running_loop().time() - wait.started_at
         reason = f"{error}; wait for that repair to finish, or cancel it"
-        if waited_seconds < (_SHARED_WAIT_SECONDS if len(group) > 1 else self.context.wait_seconds):
+        if waited_seconds < (_SHARED_WAIT_SECONDS if len(group) > 1 else self._lease_wait_seconds):
             if not wait.conflict_count:
                 # Two repairs that took their ranges in the same order would conflict in every one of them.
                 self.context.random.shuffle(queue)

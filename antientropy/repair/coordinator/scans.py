@@ -1,4 +1,13 @@
-"""Has all replicas of a repair read their rows concurrently. ``participant.scans`` is the other side."""
+"""Has all replicas of a repair read their rows concurrently. ``participant.scans`` is the other side.
+
+These rules hold for scanned replicas:
+
+1. A repair takes its turn on every replica before any of them scans, so that all copies are of the same moment.
+2. All repairs take their turns in the order of the endpoints, so they cannot deadlock. A turn belongs to a member and
+   not to its store, so this also holds if two coordinators choose different members of a store.
+3. The wait for a turn has no deadline. The repair that has the turn fails if a scan or a stream makes no progress.
+4. A turn ends as soon as its replica has failed or has checked its rows, and at the latest with the repair.
+"""
 
 from __future__ import annotations
 
@@ -11,41 +20,92 @@ from antientropy import limits
 from antientropy.core.tokens import ALL_TOKENS
 from antientropy.errors import PeerError
 from antientropy.repair.coordinator.context import RepairContext
-from antientropy.repair.coordinator.progress import RepairProgress
+from antientropy.repair.coordinator.progress import REPORT_INTERVAL_SECONDS, RepairProgress
+from antientropy.repair.coordinator.session import CLOSE_TIMEOUT_SECONDS
 from antientropy.repair.coordinator.streaming import run_concurrently
+from antientropy.repair.rpc.client import translate_errors
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import escape_unprintable
+from peerkit.tasks import run_to_completion
 
-#: The interval at which a repair names each replica whose scan it is waiting for.
-_REPORT_SECONDS: Final = 5.0
+#: The start of the message of a repair that waits for its turn. Another message follows when the wait is over.
+TURN_WAIT_PREFIX: Final = "Waiting for a turn: "
 
 
 class ScanClient:
-    """One scan on this node and on its peers. Call :meth:`close` when the repair no longer needs their copies."""
+    """The scans of one repair, on this node and on its peers. Call :meth:`aclose` when the repair ends."""
 
-    def __init__(self, context: RepairContext, progress: RepairProgress, *, is_check: bool) -> None:
+    def __init__(self, context: RepairContext, progress: RepairProgress) -> None:
         self._context, self._progress = context, progress
-        self._request = pb.ScanRequest(
-            keyspace=context.keyspace, scan=context.random.getrandbits(64), is_check=is_check
-        )
-        self._renewals: list[asyncio.Task[None]] = []
+        self._scan_id = 0
+        """The ID of the scan and of its turns. A row store is only checked, and has none."""
+        self._turns: dict[str, asyncio.Task[None]] = {}
+        """The task that renews each turn that this repair has asked for, by endpoint."""
 
-    async def run(self, peers: Iterable[str]) -> dict[str, str]:
-        """Wait for all scans, and return the reason for each one that failed, by endpoint."""
-        endpoints = [self._context.local_endpoint, *sorted(peers)]
-        reasons = await run_concurrently(map(self._wait, endpoints))
-        return {endpoint: reason for endpoint, reason in zip(endpoints, reasons, strict=True) if reason}
+    async def scan(self, endpoints: Iterable[str]) -> dict[str, str]:
+        """Have replicas copy their rows, and return the reason for each one that failed, by endpoint."""
+        self._scan_id, failures = self._context.random.getrandbits(64), {}
+        for endpoint in sorted(endpoints):
+            try:
+                await self._take_turn(endpoint)
+            except PeerError as error:
+                failures[endpoint] = error.detail
+                await self._end_turn(endpoint)
+        self._progress.report("Scanning the stores")
+        return failures | await self._run(self._turns, pb.ScanRequest(scan=self._scan_id, held_turn=self._scan_id))
 
-    def close(self) -> None:
-        """Stop renewing the leases."""
-        for task in self._renewals:
-            task.cancel()
+    async def check(self, endpoints: Iterable[str]) -> dict[str, str]:
+        """Have replicas check their rows, and return the reason for each one that failed, by endpoint."""
+        check_id = self._context.random.getrandbits(64)
+        return await self._run(endpoints, pb.ScanRequest(scan=check_id, is_check=True, held_turn=self._scan_id))
 
-    async def _wait(self, endpoint: str) -> str:
+    async def aclose(self) -> None:
+        """End the remaining turns, even if the caller is cancelled."""
+        if self._turns:
+            await run_to_completion(run_concurrently(map(self._end_turn, list(self._turns))))
+
+    async def _take_turn(self, endpoint: str) -> None:
+        self._turns[endpoint] = asyncio.create_task(self._renew_turn(endpoint), name="antientropy scan lease")
+        request, reported_holder = pb.ScanRequest(scan=self._scan_id, turn_for=self._context.local_endpoint), ""
+        while holder := _sanitize((await self._poll(endpoint, request)).waits_for):  # The replica delays its reply.
+            if holder != reported_holder:
+                reported_holder = holder
+                self._progress.report(f"{TURN_WAIT_PREFIX}{endpoint} is in a repair that {holder} coordinates")
+            self._progress.set_fraction_done(self._progress.fraction_done)  # A start waits while updates come.
+
+    async def _renew_turn(self, endpoint: str) -> None:
+        request = pb.ScanRequest(scan=self._scan_id, turn_for=self._context.local_endpoint, held_turn=self._scan_id)
+        while True:
+            await asyncio.sleep(limits.LEASE_RENEWAL_SECONDS)
+            with suppress(PeerError):  # If the turn was lost, the scan or the check reports it.
+                await self._poll(endpoint, request)
+
+    async def _end_turn(self, endpoint: str) -> None:
+        if (renewal := self._turns.pop(endpoint, None)) is None:
+            return
+        renewal.cancel()
+        if endpoint == self._context.local_endpoint:
+            self._context.peer_service.scanner.close(self._scan_id)
+            return
+        with suppress(PeerError, TimeoutError):  # The turn then ends with its lease.
+            async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
+                await self._context.create_client(endpoint, ALL_TOKENS, 0, self._progress).close_scan(self._scan_id)
+
+    async def _run(self, endpoints: Iterable[str], request: pb.ScanRequest) -> dict[str, str]:
+        async def run(endpoint: str) -> tuple[str, str]:
+            reason = await self._wait(endpoint, request)
+            if reason or request.is_check:
+                await self._end_turn(endpoint)
+            return endpoint, reason
+
+        results = await run_concurrently(map(run, sorted(endpoints)))
+        return {endpoint: reason for endpoint, reason in results if reason}
+
+    async def _wait(self, endpoint: str, request: pb.ScanRequest) -> str:
         clock = asyncio.get_running_loop().time
         rows_read, progressed_at, reported_at = 0, clock(), clock()
         try:
-            while not (response := await self._poll(endpoint)).is_finished:
+            while not (response := await self._poll(endpoint, request)).is_finished:
                 if response.rows_read != rows_read:
                     rows_read, progressed_at = response.rows_read, clock()
                     self._progress.set_fraction_done(self._progress.fraction_done)  # A start waits while updates come.
@@ -54,24 +114,20 @@ class ScanClient:
                         f"has scanned no row for {limits.NO_PROGRESS_SECONDS_MAX:g} s: its store does not respond, or "
                         "another repair is using it"
                     )
-                if clock() - reported_at >= _REPORT_SECONDS:
+                if clock() - reported_at >= REPORT_INTERVAL_SECONDS:
                     reported_at = clock()
                     self._progress.report(f"Waiting: {endpoint} has scanned {rows_read:,} rows")
         except PeerError as error:
             return error.detail
-        if response.error:
-            return f"failed: {escape_unprintable(response.error[: limits.SCAN_ERROR_CHARACTERS_MAX])}"
-        if not self._request.is_check:
-            self._renewals.append(asyncio.create_task(self._renew(endpoint), name="antientropy scan lease"))
-        return ""
+        return f"failed: {_sanitize(response.error)}" if response.error else ""
 
-    async def _renew(self, endpoint: str) -> None:
-        while True:
-            await asyncio.sleep(limits.LEASE_RENEWAL_SECONDS)
-            with suppress(PeerError):  # If the copy was lost, the next comparison reports it.
-                await self._poll(endpoint)
-
-    async def _poll(self, endpoint: str) -> pb.ScanResponse:
+    async def _poll(self, endpoint: str, request: pb.ScanRequest) -> pb.ScanResponse:
+        request.keyspace = self._context.keyspace
         if endpoint == self._context.local_endpoint:
-            return await self._context.peer_service.scanner.handle(self._request)
-        return await self._context.create_client(endpoint, ALL_TOKENS, 0, self._progress).scan(self._request)
+            with translate_errors(endpoint):
+                return await self._context.peer_service.scanner.handle(request)
+        return await self._context.create_client(endpoint, ALL_TOKENS, 0, self._progress).scan(request)
+
+
+def _sanitize(text: str) -> str:
+    return escape_unprintable(text[: limits.SCAN_ERROR_CHARACTERS_MAX])

@@ -4,14 +4,18 @@ These rules hold for a scanned replica:
 
 1. Each repair gets a scan that started after its request arrived, so it misses no earlier write.
 2. A scan leases the whole keyspace. The copy would otherwise change under a session, or miss a row that it merges.
-3. A repair may continue on the copy of a later one, because rows only get newer.
-4. The copy is deleted once no coordinator has repeated its request for a lease period.
+3. Repairs take turns in the order of their requests. The scan for one would otherwise block the sessions of another. A
+   turn lasts until its coordinator closes it, or has not repeated its request for a lease period.
+4. A lost turn is not granted again. Its repair may hold turns on other replicas, and could then deadlock.
+5. A scan is cancelled when its lease expires, so that one which hangs does not block all later ones. The copy is
+   deleted when the last lease expires.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -21,25 +25,34 @@ import grpc
 from antientropy import limits
 from antientropy.core.tokens import BUCKETS, TokenRange
 from antientropy.errors import StoreError
-from antientropy.repair.participant.sessions import SessionRegistry
+from antientropy.repair.participant.sessions import SessionRegistry, make_shutdown_error
+from antientropy.repair.rpc.codec import check_endpoint
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replica.scanned import ScannedReplica
 from antientropy.stores.application import run_blocking
 from antientropy.v1 import repair_pb2 as pb
 
-#: How long a request, or a stop, waits for the end of a scan.
+#: How long a request, or a stop, waits for a turn or for the end of a scan.
 _WAIT_SECONDS: Final = 1.0
 _LEASE_POLL_SECONDS: Final = 0.05
 _ALL_PARTITIONS: Final = range(BUCKETS)
+_LOST_TURN_MESSAGE: Final = "this repair has lost its turn because of a pause or a restart; run the repair again"
 
 
 @dataclass(slots=True)
 class _Scan:
-    task: asyncio.Task[str] = field(init=False)
-    """The task, which returns the reason for its failure, or an empty string."""
+    coordinator: str = ""
+    """The coordinator for which this scan takes a turn. It is empty for a check, which is part of an earlier turn."""
+    may_start: asyncio.Event = field(default_factory=asyncio.Event)
+    task: asyncio.Task[str] | None = None
+    """The task of a scan that has started. It returns the reason for its failure, or an empty string."""
     expires_at: float = 0.0
     rows_read: int = 0
     is_abandoned: bool = False
+
+    @property
+    def is_finished(self) -> bool:
+        return self.task is not None and self.task.done()
 
     def check_needed(self) -> None:
         if self.is_abandoned:
@@ -58,28 +71,72 @@ class Scanner:
         self._scans: dict[tuple[str, int], _Scan] = {}
 
     async def handle(self, request: pb.ScanRequest) -> pb.ScanResponse:
-        """Start the scan unless it is known, wait briefly for it, and return its state."""
+        """Queue the scan unless it is known, start it in its turn, wait briefly for it, and return its state."""
         keyspace = self._registry.resolve_keyspace(request.keyspace)
-        scan = self._scans.get((keyspace, request.scan))
-        if scan is None:
-            if sum(not other.task.done() for other in self._scans.values()) >= limits.OPEN_SESSIONS_MAX:
-                raise CallError(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many scans are waiting; retry later")
-            scan = self._scans[keyspace, request.scan] = _Scan()
-            work = self._run(keyspace, scan, is_check=request.is_check)
-            scan.task = asyncio.create_task(work, name=f"antientropy scan {keyspace}")
+        if request.held_turn and request.held_turn != self._find_turn(keyspace):
+            return pb.ScanResponse(is_finished=True, error=_LOST_TURN_MESSAGE)
+        scan = self._scans.get((keyspace, request.scan)) or self._add_scan(keyspace, request)
         scan.expires_at = asyncio.get_running_loop().time() + limits.LEASE_SECONDS
-        await asyncio.wait({scan.task}, timeout=min(_WAIT_SECONDS, self._registry.config.rpc_timeout_seconds / 2))
-        if not scan.task.done():
-            return pb.ScanResponse(rows_read=scan.rows_read)
-        return pb.ScanResponse(rows_read=scan.rows_read, is_finished=True, error=scan.task.result())
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(_WAIT_SECONDS, self._registry.config.rpc_timeout_seconds / 2)):
+                await scan.may_start.wait()
+                if not request.turn_for and not scan.is_abandoned:
+                    if scan.task is None:
+                        work = self._run(keyspace, scan, is_check=request.is_check)
+                        scan.task = asyncio.create_task(work, name=f"antientropy scan {keyspace}")
+                    await asyncio.wait({scan.task})
+        return self._describe(keyspace, scan)
+
+    def _add_scan(self, keyspace: str, request: pb.ScanRequest) -> _Scan:
+        if sum(not other.is_finished for other in self._scans.values()) >= limits.OPEN_SESSIONS_MAX:
+            raise CallError(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many scans are waiting; retry later")
+        scan = _Scan()
+        if request.is_check:
+            scan.may_start.set()
+        else:  # A coordinator of 0.2.0 does not ask for its turn, but has to wait for it too.
+            scan.coordinator = check_endpoint(request.turn_for) if request.turn_for else "another node"
+        self._scans[keyspace, request.scan] = scan
+        self._grant_turn(keyspace)
+        return scan
+
+    def _describe(self, keyspace: str, scan: _Scan) -> pb.ScanResponse:
+        if self._registry.is_stopped:
+            raise make_shutdown_error()
+        if scan.is_abandoned:
+            return pb.ScanResponse(is_finished=True, error=_LOST_TURN_MESSAGE)
+        if not scan.may_start.is_set() and (turn := self._find_turn(keyspace)) is not None:
+            return pb.ScanResponse(waits_for=self._scans[keyspace, turn].coordinator)
+        error = scan.task.result() if scan.task is not None and scan.is_finished else ""
+        return pb.ScanResponse(rows_read=scan.rows_read, is_finished=scan.is_finished, error=error)
+
+    def _find_turn(self, keyspace: str) -> int | None:
+        """Return the ID of the scan that has the turn."""
+        for (name, scan_id), scan in self._scans.items():
+            if name == keyspace and scan.coordinator and not scan.is_abandoned:
+                return scan_id
+        return None
+
+    def _grant_turn(self, keyspace: str) -> None:
+        if (turn := self._find_turn(keyspace)) is not None:
+            self._scans[keyspace, turn].may_start.set()
+
+    def close(self, scan_id: int) -> None:
+        """Abandon a scan, and pass its turn on. It stays known for its lease, so a late request cannot revive it."""
+        for keyspace in self._registry.replicas:
+            if scan := self._scans.get((keyspace, scan_id)):
+                scan.is_abandoned = True
+                self._grant_turn(keyspace)
 
     async def close_expired(self) -> None:
-        """Abandon the scans that no coordinator polls, and delete the copies that no repair needs."""
+        """Cancel the scans that no coordinator polls, and delete the copies that no repair needs."""
         now = asyncio.get_running_loop().time()
-        for key, scan in list(self._scans.items()):
-            scan.is_abandoned |= scan.expires_at <= now
-            if scan.is_abandoned and scan.task.done():
-                del self._scans[key]
+        for (keyspace, scan_id), scan in list(self._scans.items()):
+            if scan.expires_at <= now:
+                self.close(scan_id)
+                if scan.task is None or scan.task.done():
+                    del self._scans[keyspace, scan_id]
+                else:
+                    scan.task.cancel()
         for keyspace, replica in self._registry.replicas.items():
             is_needed = any(name == keyspace for name, _ in self._scans) or self._registry.is_leased(
                 keyspace, TokenRange.full()
@@ -91,7 +148,7 @@ class Scanner:
         """Abandon all scans. Each ends at its next row, so that the application can close its store."""
         for scan in self._scans.values():
             scan.is_abandoned = True
-        if tasks := [scan.task for scan in self._scans.values()]:
+        if tasks := [scan.task for scan in self._scans.values() if scan.task is not None]:
             await asyncio.wait(tasks, timeout=_WAIT_SECONDS)
             for task in tasks:
                 task.cancel()

@@ -108,7 +108,7 @@ def test_lost_worker_does_not_make_a_repair_partial(ending: str, moment: str) ->
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, b = await start_settled(cluster, 2, workers=2)
-        a.rows, lost = number_rows(10), list_workers(cluster, b)[0]
+        a.rows, lost = number_rows(10), list_workers(cluster, b)[-1]
         cluster.network.delay(a.member.endpoint, lost.endpoint, 0.1)
 
         async def lose_worker() -> None:
@@ -180,7 +180,7 @@ def test_first_repair_continues_with_another_worker_of_its_peer() -> None:
 
         def stop_and_scan() -> list[Any]:
             a.scan = a.list_rows
-            cluster.network.kill(list_workers(cluster, a)[0].endpoint)
+            cluster.network.kill(list_workers(cluster, a)[-1].endpoint)
             return a.list_rows()
 
         a.scan = stop_and_scan
