@@ -30,7 +30,7 @@ test:  ## Run the linters and the fast tests (about 3 minutes on two cores)
 
 test-slow:  ## Run mypy and the other tests: browser, guides, wheel, large scenarios. May install system packages
 	@echo "make test-slow installs missing system packages with apt-get, if it runs as root or sudo needs no password:"
-	@echo "Redis, Prometheus, Chromium, curl, jq, iproute2 and systemd."
+	@echo "PostgreSQL, Redis, Prometheus, Chromium, curl, jq, iproute2 and systemd."
 	@echo "It starts no service. With TEST_NO_INSTALL=1, it installs none of them and skips the tests that need them."
 	@sh scripts/setup.sh dev
 	@$(PYTHON_IN_VENV) -m scripts.check --tests slow -- $(ARGS)

@@ -22,6 +22,7 @@ APT_PACKAGES: Final = {
     "curl": "curl",
     "ip": "iproute2",
     "jq": "jq",
+    "postgres": "postgresql",
     "prometheus": "prometheus",
     "promtool": "promtool",
     "redis-server": "redis-server",
@@ -33,7 +34,7 @@ GO_MODULES: Final = {
     "kustomize": ("sigs.k8s.io/kustomize/kustomize/v5", "5.8.1"),
 }
 #: The packages that install a service, which has the name of the package.
-_SERVICES: Final = ("prometheus", "redis-server")
+_SERVICES: Final = ("postgresql", "prometheus", "redis-server")
 _ALTERNATIVE_NAMES: Final = {"chromium": ("chromium-browser", "google-chrome")}
 #: Debian's packages start their services unless this script exists and exits with status 101.
 _POLICY_PATH: Final = Path("/usr/sbin/policy-rc.d")
@@ -43,6 +44,7 @@ _COMMAND_SECONDS_MAX: Final = 1_200
 def get_search_path() -> str:
     """Return ``PATH``, followed by the other directories in which the programs are installed."""
     directories = [*os.get_exec_path(), "/usr/sbin", str(PREFIX / "bin")]
+    directories += sorted(map(str, Path("/usr/lib/postgresql").glob("*/bin")), reverse=True)
     return os.pathsep.join(dict.fromkeys(directories))
 
 

@@ -89,6 +89,12 @@ def test_installation_continues_after_failures_and_starts_no_service(command_log
     assert re.search(r"(?ms)^systemctl disable redis-server$.*^micromamba .*^go install \S+kustomize", log)
 
 
+def test_postgresql_is_neither_started_nor_enabled(command_log: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(programs, "list_missing", lambda: ["postgres"])
+    programs.install_programs()
+    assert command_log.read_text().endswith("--no-remove postgresql\npolicy 101\nsystemctl disable postgresql\n")
+
+
 def test_existing_service_policy_is_kept(command_log: Path) -> None:
     command_log.with_name("policy").write_text("the administrator's")
     programs.install_programs()
