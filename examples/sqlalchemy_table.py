@@ -7,10 +7,13 @@ in UTC. Delete a row by setting `deleted`, because a repair restores a row that 
 import hashlib
 import json
 import logging
+import re
 import socket
 import sys
-from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime, time, timedelta
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -25,8 +28,15 @@ logger = logging.getLogger(__name__)
 Row = tuple[str, int, str]
 EPOCH, MICROSECOND = datetime.fromtimestamp(0, UTC), timedelta(microseconds=1)
 POLL_SECONDS = 0.2
+PAGE_ROWS = 500  # This keeps transactions short, and a list of keys below the limit on parameters.
+MERGED_ROWS_MAX = 50_000  # This limits memory. A merged row that we forget is pushed back, and peers ignore it.
 COMMIT_WINDOW = timedelta(seconds=10)  # A write that commits later than this after its `updated_at` waits for a repair.
 TAKEOVER_WINDOW = timedelta(minutes=2)  # Nobody polls during an election, which can take a minute after a partition.
+OUTSIDE_PYTHON_RANGE = re.compile(r"-?infinity|\d{5,6}-.*|.* BC")  # Such timestamps are sent as text.
+SQLITE_FLOAT = re.compile(r"-?(\d+\.\d+|[\d.]+e[+-]\d+|\d{20,}|Infinity)")
+KINDS: dict[str, Any] = {"plain": sa.String | sa.Integer | sa.Float, "boolean": sa.Boolean, "decimal": sa.Numeric}
+KINDS |= {"timestamp": sa.DateTime, "date": sa.Date, "time": sa.Time, "uuid": sa.Uuid, "json": sa.JSON}
+KINDS |= {"binary": sa.LargeBinary | sa.BINARY | sa.VARBINARY}
 
 notes = sa.Table(
     "notes",
@@ -43,32 +53,102 @@ notes = sa.Table(
 )
 
 
-def encode_field(field: Any) -> Any:
-    """Return a JSON value that is the same in every database and time zone. Add your other column types here."""
-    if isinstance(field, datetime):
-        return (field.replace(tzinfo=field.tzinfo or UTC) - EPOCH) // MICROSECOND
-    return field.hex if isinstance(field, UUID) else field
+# A type without SQLAlchemy's conversions, which round long numbers and confuse NULL with JSON's null.
+class Raw(sa.types.UserDefinedType[Any]):
+    cache_ok = True
 
 
-def decode_field(column: sa.Column[Any], field: Any) -> Any:
-    if field is not None and isinstance(column.type, sa.DateTime):
-        return (EPOCH + field * MICROSECOND).replace(tzinfo=UTC if column.type.timezone else None)
-    if field is not None and isinstance(column.type, sa.Uuid):
-        return UUID(field)
-    return field
+class Field:
+    """Converts the values of one column to JSON values that are the same in both databases, and back."""
+
+    def __init__(self, column: sa.Column[Any], dialect: str) -> None:
+        kinds = [kind for kind, types in KINDS.items() if isinstance(column.type, types)]
+        if not kinds or isinstance(column.type, sa.Enum):
+            raise ValueError(f"cannot replicate {column}: its type {type(column.type).__name__} is not supported")
+        if column.computed is not None or column.identity is not None:
+            raise ValueError(f"cannot replicate {column}: it is a generated column")
+        self.type: Any = column.type
+        self.kind, self.name, self.is_sqlite = kinds[0], column.name, dialect == "sqlite"
+        if self.kind == "decimal" and not getattr(self.type, "asdecimal", True):
+            self.kind = "decimal as float"
+        if self.kind in {"decimal", "date", "time", "binary", "json"}:
+            self.name += f":{self.kind}"  # A replica that expects another type rejects this name.
+        self.column = sa.Column(column.name, Raw())
+        needs_cast = not self.is_sqlite and self.kind in {"timestamp", "date", "time", "json"}
+        self.selection = sa.cast(self.column, sa.Text) if needs_cast else self.column
+
+    def encode(self, value: Any) -> Any:
+        match self.kind:
+            case "timestamp" if not OUTSIDE_PYTHON_RANGE.fullmatch(value):
+                moment = datetime.fromisoformat(value)
+                return (moment.replace(tzinfo=moment.tzinfo or UTC) - EPOCH) // MICROSECOND
+            case "time" if not value.startswith("24:"):
+                return time.fromisoformat(value).isoformat("microseconds")
+            case "uuid":
+                return UUID(str(value)).hex if self.type.as_uuid else str(UUID(str(value)))
+            case "decimal":  # Only PostgreSQL pads a number to the column's scale.
+                text = format(Decimal(str(value)), "f")
+                return text.rstrip("0").rstrip(".") if self.type.scale and "." in text else text
+            case "decimal as float" if isinstance(value, Decimal):
+                return float(value) if value.is_nan() or Decimal(str(float(value))) == value else str(value)
+            case "json" if isinstance(value, int | float):  # SQLite converts a document that is only a number.
+                return json.dumps(value)
+            case "boolean":
+                return bool(value)
+            case "binary":
+                return value.hex()
+        return value
+
+    def decode(self, value: Any) -> Any:
+        match self.kind:
+            case "timestamp" if isinstance(value, int):
+                return (EPOCH + value * MICROSECOND).replace(tzinfo=None).isoformat(" ", "microseconds")
+            case "uuid":
+                return UUID(value).hex
+            case "decimal" | "json" if self.is_sqlite and SQLITE_FLOAT.fullmatch(value):
+                return float(value)  # SQLite's own parser can change the last digit.
+            case "decimal as float" if not self.is_sqlite:
+                return str(value)
+            case "binary":
+                return bytes.fromhex(value)
+        return value
 
 
-def encode_row(record: sa.RowMapping) -> Row:
+def encode_row(fields: dict[str, Field], record: Sequence[Any]) -> Row:
     # Without its NULLs, a row keeps its value when one replica gains a column before the others.
-    fields = {name: encode_field(field) for name, field in record.items() if field is not None}
-    key, version = fields.pop("id"), fields.pop("updated_at")
-    return key, version, json.dumps(fields, sort_keys=True, ensure_ascii=False)
+    values = {name: fields[name].encode(value) for name, value in zip(fields, record, strict=True) if value is not None}
+    key, version = values.pop("id"), values.pop("updated_at")
+    return key, version, json.dumps(values, sort_keys=True, ensure_ascii=False)
 
 
-def decode_row(table: sa.Table, row: Row) -> dict[str, Any]:
-    key, version, value = row
-    fields = dict.fromkeys(table.c.keys()) | json.loads(value) | {"id": key, "updated_at": version}
-    return {name: decode_field(table.c[name], field) for name, field in fields.items()}  # An unknown column raises.
+def decode_row(fields: dict[str, Field], key: str, version: int, text: str) -> dict[str, Any]:
+    record = {field.column.name: None for field in fields.values()}
+    for name, value in (json.loads(text) | {"id": key, "updated_at": version}).items():
+        record[fields[name].column.name] = fields[name].decode(value)  # An unknown column raises.
+    return record
+
+
+@contextmanager
+def begin_transaction(engine: sa.Engine) -> Iterator[sa.Connection]:
+    level = "SERIALIZABLE" if engine.name == "sqlite" else "READ COMMITTED"  # This overrides any autocommit mode.
+    with engine.connect().execution_options(isolation_level=level) as db, db.begin():
+        if engine.name == "postgresql":
+            db.exec_driver_sql("SET LOCAL TimeZone = UTC; SET LOCAL DateStyle = ISO; SET LOCAL extra_float_digits = 3")
+        yield db
+
+
+def poll(tenure: Tenure, name: str, push_writes: Callable[[datetime, set[Any]], set[Any]]) -> None:
+    # `since` follows the clock and not the rows, so a timestamp in the future cannot hide later writes.
+    since, pushed = datetime.now(UTC) - TAKEOVER_WINDOW, set[Any]()
+    while tenure.is_active:
+        started_at = datetime.now(UTC)
+        try:
+            pushed = push_writes(since, pushed)
+            since = started_at - COMMIT_WINDOW
+        except sa.exc.SQLAlchemyError as error:  # `since` stays, so the next poll covers the outage.
+            logger.warning("cannot poll %s: %s", name, error)
+            tenure.sleep(1)
+        tenure.sleep(POLL_SECONDS if len(pushed) < 10 * PAGE_ROWS else 1)  # Each poll lists all recent keys.
 
 
 def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: str) -> Replicator:
@@ -79,53 +159,64 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
             f"cannot replicate {table.name}: its primary key must be one UUID or text column named id, because "
             "auto-increment gives different rows on two replicas the same key, and one of them is lost"
         )
-    if engine.name == "sqlite":
-        with engine.connect() as db:
-            db.exec_driver_sql("PRAGMA journal_mode = WAL")  # Otherwise a scan blocks every write.
-    insert = sqlite.insert(table) if engine.name == "sqlite" else postgresql.insert(table)
-    upsert = insert.on_conflict_do_update(
-        index_elements=["id"], set_=dict(insert.excluded), where=insert.excluded.updated_at > table.c.updated_at
-    )
+    if "updated_at" not in table.c or not isinstance(table.c.updated_at.type, sa.DateTime | sa.Integer):
+        raise ValueError(f"cannot replicate {table.name}: it needs a timestamp column named updated_at")
+    fields = {field.name: field for field in (Field(column, engine.name) for column in table.c)}
+    raw = sa.Table(table.name, sa.MetaData(), *(field.column for field in fields.values()), schema=table.schema)
+    select = sa.select(*(field.selection for field in fields.values()))
+    insert = sqlite.insert(raw) if engine.name == "sqlite" else postgresql.insert(raw)
+    is_newer = insert.excluded.updated_at > raw.c.updated_at
+    upsert = insert.on_conflict_do_update(index_elements=["id"], set_=dict(insert.excluded), where=is_newer)
+    merged: set[Any] = set()  # The keys and versions that came from peers, which need no push.
+
+    def fetch(query: sa.Executable) -> Sequence[Any]:
+        with begin_transaction(engine) as db:
+            return db.execute(query).all()
 
     def scan() -> Iterator[Row]:
-        with engine.connect() as db:
-            yield from map(encode_row, db.execute(table.select().execution_options(yield_per=1000)).mappings())
+        # One long transaction would block a migration, and every query behind it. SQLite's log would also grow.
+        query = first_page = select.order_by(raw.c.id).limit(PAGE_ROWS)
+        while page := fetch(query):
+            yield from (encode_row(fields, record) for record in page)
+            query = first_page.where(raw.c.id > page[-1].id)
 
     def merge(rows: list[Row]) -> None:
-        with engine.begin() as db:  # In key order, two workers cannot deadlock.
-            db.execute(upsert, [decode_row(table, row) for row in sorted(rows)])
+        with begin_transaction(engine) as db:  # In key order, two workers cannot deadlock.
+            keys = db.scalars(upsert.returning(raw.c.id), [decode_row(fields, *row) for row in sorted(rows)]).all()
+            stored = db.execute(select.where(raw.c.id.in_(keys))).all() if keys else []
+            if altered := {encode_row(fields, record) for record in stored} - set(rows):
+                raise ValueError(f"{table.name} cannot store the row {min(altered)[0]} exactly; check its types")
+            if len(merged) > MERGED_ROWS_MAX:
+                merged.clear()
+            merged.update((record.id, record.updated_at) for record in stored)
+
+    def push_page(keys: list[Any]) -> None:
+        try:
+            replicator.push(encode_row(fields, record) for record in fetch(select.where(raw.c.id.in_(keys))))
+        except Exception as error:
+            if isinstance(error, sa.exc.SQLAlchemyError) and "UTF" not in error.args[0]:
+                raise  # Only invalid text lets a row fail the query, so this is an outage.
+            if len(keys) == 1:
+                logger.exception("cannot push the row %s of %s", keys[0], table.name)
+            else:
+                push_page(keys[: len(keys) // 2])
+                push_page(keys[len(keys) // 2 :])
 
     def push_writes(since: datetime, already_pushed: set[Any]) -> set[Any]:
-        """Push each write after `since` once, and return them all. Merged rows are echoed, and peers ignore them."""
-        raw_id: sa.ColumnClause[Any] = sa.column("id")  # This query converts nothing, so an invalid row cannot fail it.
-        query = sa.select(raw_id, sa.cast(table.c.updated_at, sa.Text))
-        query = query.where(table.c.updated_at > decode_field(table.c.updated_at, encode_field(since)))
-        with engine.connect() as db:
-            writes = set(db.execute(query))
-            for key, _ in writes - already_pushed:
-                try:
-                    replicator.push(map(encode_row, db.execute(table.select().where(raw_id == key)).mappings()))
-                except Exception:
-                    db.execute(sa.select(1))  # This raises if the cause is an outage, and not the row.
-                    logger.exception("cannot push the row %s of %s", key, table.name)
-        return writes
+        """Push each write after `since` once, and return them all."""
+        is_recent = raw.c.updated_at > fields["updated_at"].decode((since - EPOCH) // MICROSECOND)
+        writes = list(map(tuple, fetch(sa.select(raw.c.id, fields["updated_at"].selection).where(is_recent))))
+        keys = [write[0] for write in writes if write not in already_pushed and write not in merged]
+        for start in range(0, len(keys), PAGE_ROWS):
+            push_page(keys[start : start + PAGE_ROWS])
+        return set(writes)
 
-    def poll(tenure: Tenure) -> None:
-        # `since` follows the clock and not the rows, so a timestamp in the future cannot hide later writes.
-        since, pushed = datetime.now(UTC) - TAKEOVER_WINDOW, set[Any]()
-        while tenure.is_active:
-            started_at = datetime.now(UTC)
-            try:
-                pushed = push_writes(since, pushed)
-                since = started_at - COMMIT_WINDOW
-            except sa.exc.SQLAlchemyError as error:  # `since` stays, so the next poll covers the outage.
-                logger.warning("cannot poll %s: %s", table.name, error)
-                tenure.sleep(1)
-            tenure.sleep(POLL_SECONDS)
-
+    if engine.name == "sqlite":
+        fetch(sa.text("PRAGMA journal_mode = WAL"))  # Otherwise readers and writers block each other.
     replicator = Replicator(g, table.name, scan, merge, store=store)
     # Each database elects one of its workers to poll. A role has at most 64 bytes.
-    g.run_while_leader(f"poll-{hashlib.sha256(f'{table.name} {store}'.encode()).hexdigest()[:16]}", poll)
+    role = f"poll-{hashlib.sha256(f'{table.name} {store}'.encode()).hexdigest()[:16]}"
+    g.run_while_leader(role, lambda tenure: poll(tenure, table.name, push_writes))
     return replicator
 
 
