@@ -1,5 +1,6 @@
 """A replicated dict. Run it in several terminals, and type `put KEY VALUE`, `get KEY` or `delete KEY`."""
 
+import signal
 import sys
 import threading
 from contextlib import suppress
@@ -26,6 +27,7 @@ g = Gossiper("toy")
 replicator = Replicator(g, "kv", lambda: [(key, *row) for key, row in rows.copy().items()], merge)
 
 USAGE = "Commands: put KEY VALUE, get KEY, delete KEY. Ctrl-C stops."
+signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop as after Ctrl-C.
 with suppress(KeyboardInterrupt), g:
     print(f"Toy store at {g.endpoint}. {USAGE}", file=sys.stderr)
     for line in sys.stdin:

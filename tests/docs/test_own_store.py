@@ -84,7 +84,7 @@ def test_old_deletion_stays_dropped_unless_a_replica_has_missed_it() -> None:
     async def _(cluster: MemoryCluster) -> None:
         a, b = await start(cluster, {"old": (2, None), "recent": (next_version(0), None), "live": (1, "v")}, {})
         for store in a, b:
-            store.scan = load_offline_recipe("def scan", store)["scan"]
+            store.scan = load_offline_recipe("def scan():", store)["scan"]
         await a.repair()
         assert b.rows.keys() == {"recent", "live"}
         del a.rows["old"]

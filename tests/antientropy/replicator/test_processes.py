@@ -346,6 +346,28 @@ def test_toy_store_greets_explains_itself_and_ends_at_ctrl_c(host: Host) -> None
     assert (errors.count("put KEY VALUE"), "at 127.0.0.1:" in errors, "Traceback" in errors) == (2, True, False)
 
 
+def test_sqlite_store_keeps_its_rows_and_both_toy_stores_stop_at_sigterm(host: Host, tmp_path: Path) -> None:
+    example = EXAMPLES / "sqlite_store.py"
+    assert find_code_blocks("own-store.md")[1] in example.read_text()
+    assert len(list(filter(None, example.read_text().splitlines()))) <= 60
+    toy = host.start(EXAMPLES / "toy_store.py")
+    assert toy.send("".join(f"put {number} v\n" for number in range(2500)) + "get 0") == "v"
+    first = host.start(example, tmp_path / "a.db")
+    wait_until(lambda: first.send("get 0") == "v")
+    assert first.send("delete 0\nput city Rome\nput city Paris\nget city") == "Paris"
+    wait_until(lambda: toy.send("get city") == "Paris")
+    for node in first, toy:
+        node.popen.terminate()
+        assert node.popen.wait(WAIT_SECONDS) == 0
+        node.stop()
+    first = host.start(example, tmp_path / "a.db")
+    assert (first.send("get city"), first.send("get 0")) == ("Paris", "None")
+    second = host.start(example, tmp_path / "b.db")
+    wait_until(lambda: second.send("get city") == "Paris")
+    with closing(sqlite3.connect(tmp_path / "b.db")) as db:
+        wait_until(lambda: db.execute("SELECT count(*), count(value) FROM kv").fetchall() == [(2501, 2500)])
+
+
 @pytest.mark.timeout(400)
 def test_overlapping_rollout_keeps_all_rows(host: Host, eventually: Callable[..., None]) -> None:
     rows = [[f"key{number:05}", 1, "v"] for number in range(50_000)]
