@@ -93,7 +93,7 @@ class Field:
                 return float(value) if value.is_nan() or Decimal(str(float(value))) == value else str(value)
             case "json" if isinstance(value, int | float):  # SQLite converts a document that is only a number.
                 return json.dumps(value)
-            case "boolean":
+            case "boolean" if value in {0, 1}:  # SQLite also stores text such as 'false'.
                 return bool(value)
             case "binary":
                 return value.hex()

@@ -41,7 +41,12 @@ COMMON_VALUES = OLD_VALUES | {
     "JSON": DOCUMENTS,
 }
 SPECIAL_VALUES = {
-    SQLITE: {"BLOB": ["x''", "x'00ff'"], "REAL": ["9e999"], "NUMERIC(5, 2)": ["1.2345", "-9e999"]},
+    SQLITE: {
+        "BOOLEAN": ["'false'"],
+        "BLOB": ["x''", "x'00ff'"],
+        "REAL": ["9e999"],
+        "NUMERIC(5, 2)": ["1.2345", "-9e999"],
+    },
     POSTGRES: {
         "BYTEA": ["''", r"'\x00ff'"],
         "REAL": ["'NaN'", "'-Infinity'", "'-0'", "0.1"],
