@@ -98,6 +98,8 @@ class Filler:
         self._claim_key = build_gossip_key("FILLED_BY_", keyspace)
         self._followed: EndpointView | None = None
         """The other worker that this one has last seen filling the store, if there was one."""
+        self._has_followed = False
+        """Whether such a worker has replied, and so may have merged rows since this one started."""
         self._unclaimed_since = math.inf
         self._backoffs: dict[str, _Backoff] = {}
         self._source_seen_at: dict[str, float] = {}
@@ -164,19 +166,20 @@ class Filler:
             return True
         if answers := [reply.had_rows for reply in replies.values() if reply.had_rows is not None]:
             self._conclude(had_rows=all(answers) and self._prior_rows.answer_for_workers is not False)
-        if self._should_copy(list(filter(self._stores.is_filling, workers))):
+        if self._elect_copier(list(filter(self._stores.is_filling, workers))):
             with suppress(GossipError):  # Without the claim, another worker copies too.
                 await publish_changes(self._member, {self._claim_key: "1"})
-            if self._followed and self._prior_rows.exist is None:
+            if self._has_followed and self._prior_rows.exist is None:
                 self._conclude(had_rows=False)  # Any rows may come from the worker that has ended.
             return await self._try_next_source()
         if self._followed and (reply := replies.get(self._followed.endpoint)):
+            self._has_followed = True
             self._set_wait_reason(reply.wait_reason)
             self._set_progress(reply.progress)
         return False
 
-    def _should_copy(self, others: list[EndpointView]) -> bool:
-        """Apply rule 10 to this worker and the others that are filling, and record which of them it follows."""
+    def _elect_copier(self, others: list[EndpointView]) -> bool:
+        """Apply rule 10 to the filling workers. Return True if this one copies, and record which other it follows."""
         local = cast("EndpointView", self._member.member(self._member.endpoint))
         workers = sorted([local, *others], key=get_identity)
         claimant = next((view for view in workers if view.get(self._claim_key)), None)
@@ -299,7 +302,8 @@ class Filler:
                 self._set_wait_reason(f"waiting for a turn to repair the keyspace {self._keyspace}: {obstacle}")
             elif update.message:
                 self._set_wait_reason(reason)
-            if not is_retry or update.statistics.rows_optimal:  # Failing again must not prolong start().
+            # Failing again must not prolong start(), but waiting for a turn is not a failure.
+            if not is_retry or update.statistics.rows_optimal or self._wait_reason != reason:
                 self._set_progress(self._progress + 1)
 
         with suppress(TimeoutError):  # A repair skips a member that has not replied to a probe yet.

@@ -3,7 +3,7 @@
 These rules hold:
 
 1. A repair that is due waits while any member is coordinating another, which would only block it.
-2. Every member may start a due repair, because any of them may be paused. They take turns. After a failure, another
+2. Every member may start a due repair, because any of them may be paused. Each has a slot. After a failure, another
    store goes first, because the coordinator's own may be the cause.
 3. The youngest member of a store goes first, because the oldest is recycled next. Once all stores have failed, the next
    member does, because the youngest may be a short script.
@@ -49,16 +49,16 @@ class RepairTriggers:
     ) -> None:
         self._member, self._keyspace, self._shared, self._repair = member, keyspace, shared, repair
         self._stores = Stores(member, keyspace)
-        self._turn_seconds = member.config.interval_seconds
+        self._slot_seconds = member.config.interval_seconds
 
     async def run(self) -> None:
         """Start each repair that is due, unless another member is faster, until the task is cancelled."""
         while True:
-            await asyncio.sleep(self._turn_seconds)
+            await asyncio.sleep(self._slot_seconds)
             if not self._is_due():
                 continue
-            # Even the first waits for a turn, in which a store that has just joined announces its own repair.
-            await asyncio.sleep((2 * self._find_rank() + 1) * self._turn_seconds)
+            # Even the first waits for a slot, in which a store that has just joined announces its own repair.
+            await asyncio.sleep((2 * self._find_rank() + 1) * self._slot_seconds)
             if self._is_due() and (problem := await self._try_repair()):
                 logger.warning("the automatic repair of keyspace %s did not complete: %s", self._keyspace, problem)
 
@@ -69,7 +69,7 @@ class RepairTriggers:
         return bool(self._stores.list_others(lambda view: view.alive)) and self._member.info().gossip_active
 
     def _find_rank(self) -> int:
-        """Return the number of members whose turn comes first. The first member of each store precedes the second."""
+        """Return the number of members whose slot comes first. The first member of each store precedes the second."""
         stores = [views for _, views in sorted(self._stores.list_all().items()) if views[0].alive]
         failure_count = self._shared.status.attempt.failure_count
         for store_rank, views in enumerate(stores):

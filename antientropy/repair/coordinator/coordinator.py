@@ -32,7 +32,7 @@ from antientropy.core.tokens import (
     subtract,
 )
 from antientropy.core.tombstones import versions_in_buckets
-from antientropy.errors import RangeLeasedError, StaleReplicaError, StoreCorruptError, StoreError
+from antientropy.errors import RangeLeasedError, StaleReplicaError, StoreCorruptError
 from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.index_build import rebuild_index, wait_for_index
@@ -196,14 +196,13 @@ class RepairCoordinator:
 
     async def _scan(self) -> None:
         """Have each replica copy its rows, and exclude the peers that cannot."""
-        context, local_endpoint, clock = self.context, self.context.local_endpoint, asyncio.get_running_loop().time
+        context, clock = self.context, asyncio.get_running_loop().time
+        failures = await self._scan_client.take_turns(context.participants - self._failed_peers.keys())
         started_at = clock()
-        failures = await self._scan_client.scan(context.participants - self._failed_peers.keys())
+        failures |= await self._scan_client.scan()
         # A member of 0.2.0 has no turns. It may run a scan and a check for every store before it accepts a session.
         store_count = len(context.membership.ranges(context.keyspace)[0].replicas)
         self._lease_wait_seconds += 2 * store_count * (clock() - started_at)
-        if local_endpoint in failures:
-            raise StoreError(failures[local_endpoint].removeprefix("failed: "))
         for endpoint, reason in failures.items():
             self._exclude_peer(endpoint, reason)
 

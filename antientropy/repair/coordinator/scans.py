@@ -2,7 +2,7 @@
 
 These rules hold for scanned replicas:
 
-1. A repair takes its turn on every replica before any of them scans, so that all copies are of the same moment.
+1. A repair takes its turn on every replica before it requests the scans, so that no copy ages while it waits.
 2. All repairs take their turns in the order of the endpoints, so they cannot deadlock. A turn belongs to a member and
    not to its store, so this also holds if two coordinators choose different members of a store.
 3. The wait for a turn has no deadline. The repair that has the turn fails if a scan or a stream makes no progress.
@@ -18,7 +18,7 @@ from typing import Final
 
 from antientropy import limits
 from antientropy.core.tokens import ALL_TOKENS
-from antientropy.errors import PeerError
+from antientropy.errors import PeerError, StoreError
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.progress import REPORT_INTERVAL_SECONDS, RepairProgress
 from antientropy.repair.coordinator.session import CLOSE_TIMEOUT_SECONDS
@@ -42,17 +42,23 @@ class ScanClient:
         self._turns: dict[str, asyncio.Task[None]] = {}
         """The task that renews each turn that this repair has asked for, by endpoint."""
 
-    async def scan(self, endpoints: Iterable[str]) -> dict[str, str]:
-        """Have replicas copy their rows, and return the reason for each one that failed, by endpoint."""
+    async def take_turns(self, endpoints: Iterable[str]) -> dict[str, str]:
+        """Wait for the turn on each replica, and return the reason for each peer that failed, by endpoint."""
         self._scan_id, failures = self._context.random.getrandbits(64), {}
         for endpoint in sorted(endpoints):
             try:
                 await self._take_turn(endpoint)
             except PeerError as error:
+                if endpoint == self._context.local_endpoint:
+                    raise
                 failures[endpoint] = error.detail
                 await self._end_turn(endpoint)
+        return failures
+
+    async def scan(self) -> dict[str, str]:
+        """Have those replicas copy their rows. Return the failures of peers, or raise ``StoreError`` for this one."""
         self._progress.report("Scanning the stores")
-        return failures | await self._run(self._turns, pb.ScanRequest(scan=self._scan_id, held_turn=self._scan_id))
+        return await self._run(self._turns, pb.ScanRequest(scan=self._scan_id, held_turn=self._scan_id))
 
     async def check(self, endpoints: Iterable[str]) -> dict[str, str]:
         """Have replicas check their rows, and return the reason for each one that failed, by endpoint."""
@@ -94,6 +100,8 @@ class ScanClient:
     async def _run(self, endpoints: Iterable[str], request: pb.ScanRequest) -> dict[str, str]:
         async def run(endpoint: str) -> tuple[str, str]:
             reason = await self._wait(endpoint, request)
+            if reason and endpoint == self._context.local_endpoint and not request.is_check:
+                raise StoreError(reason.removeprefix("failed: "))  # The peers would scan and hold their turns in vain.
             if reason or request.is_check:
                 await self._end_turn(endpoint)
             return endpoint, reason

@@ -7,8 +7,9 @@ These rules hold for a scanned replica:
 3. Repairs take turns in the order of their requests. The scan for one would otherwise block the sessions of another. A
    turn lasts until its coordinator closes it, or has not repeated its request for a lease period.
 4. A lost turn is not granted again. Its repair may hold turns on other replicas, and could then deadlock.
-5. A scan is cancelled when its lease expires, so that one which hangs does not block all later ones. The copy is
-   deleted when the last lease expires.
+5. An abandoned scan ends at its next row. If it hangs instead, it is cancelled, so that it does not block all later
+   ones. That waits for the limit on progress, because its thread keeps running, and such threads must not pile up.
+6. The copy is deleted when the last lease expires.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ class _Scan:
     may_start: asyncio.Event = field(default_factory=asyncio.Event)
     task: asyncio.Task[str] | None = None
     """The task of a scan that has started. It returns the reason for its failure, or an empty string."""
+    started_at: float = 0.0
     expires_at: float = 0.0
     rows_read: int = 0
     is_abandoned: bool = False
@@ -82,6 +84,7 @@ class Scanner:
                 await scan.may_start.wait()
                 if not request.turn_for and not scan.is_abandoned:
                     if scan.task is None:
+                        scan.started_at = asyncio.get_running_loop().time()
                         work = self._run(keyspace, scan, is_check=request.is_check)
                         scan.task = asyncio.create_task(work, name=f"antientropy scan {keyspace}")
                     await asyncio.wait({scan.task})
@@ -105,7 +108,9 @@ class Scanner:
         if scan.is_abandoned:
             return pb.ScanResponse(is_finished=True, error=_LOST_TURN_MESSAGE)
         if not scan.may_start.is_set() and (turn := self._find_turn(keyspace)) is not None:
-            return pb.ScanResponse(waits_for=self._scans[keyspace, turn].coordinator)
+            # A coordinator of 0.2.0 keeps waiting only while this number changes.
+            rows_read = sum(other.rows_read for (name, _), other in self._scans.items() if name == keyspace)
+            return pb.ScanResponse(rows_read=rows_read, waits_for=self._scans[keyspace, turn].coordinator)
         error = scan.task.result() if scan.task is not None and scan.is_finished else ""
         return pb.ScanResponse(rows_read=scan.rows_read, is_finished=scan.is_finished, error=error)
 
@@ -128,14 +133,14 @@ class Scanner:
                 self._grant_turn(keyspace)
 
     async def close_expired(self) -> None:
-        """Cancel the scans that no coordinator polls, and delete the copies that no repair needs."""
+        """Abandon the scans that no coordinator polls, and delete the copies that no repair needs."""
         now = asyncio.get_running_loop().time()
         for (keyspace, scan_id), scan in list(self._scans.items()):
             if scan.expires_at <= now:
                 self.close(scan_id)
                 if scan.task is None or scan.task.done():
                     del self._scans[keyspace, scan_id]
-                else:
+                elif now - scan.started_at > limits.NO_PROGRESS_SECONDS_MAX:
                     scan.task.cancel()
         for keyspace, replica in self._registry.replicas.items():
             is_needed = any(name == keyspace for name, _ in self._scans) or self._registry.is_leased(

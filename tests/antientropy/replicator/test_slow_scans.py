@@ -120,13 +120,25 @@ def test_turn_ends_with_its_repair(ending: str, seconds: float) -> None:
 def test_failed_repair_does_not_delay_the_next() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        a, b = Table(ROWS), Table({})
-        await start(cluster, a, b, scan_seconds=0)
+        a, b = Table(ROWS), Table(ROWS)
+        await start(cluster, a, b, scan_seconds=20)
         a.scan = fail
-        await a.repair(RepairState.FAILED)
-        a.scan = a.list_rows
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(10):
+            await a.repair(RepairState.FAILED)
+            a.scan, a.scan_seconds, b.scan_seconds = a.list_rows, 0, 0
             await b.repair()
+
+
+def test_abandoned_scan_that_is_only_slow_runs_alone() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        table = Table(number_rows(1))
+        await start(cluster, table, scan_seconds=100 * len(ROWS))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(table.repair(), 1)
+        table.scan_seconds = 0
+        await table.repair()
+        assert table.scanned_at[1] - table.scanned_at[0] > 99
 
 
 @pytest.mark.parametrize("is_local", [False, True])
@@ -237,7 +249,7 @@ def old_type(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 
 @pytest.mark.parametrize("releases", ["old new new new", "new old old old", "new old new old"])
-def test_stores_of_two_releases_are_filled(old_type: Any, releases: str) -> None:
+def test_stores_of_two_releases_are_filled(old_type: Any, releases: str, caplog: pytest.LogCaptureFixture) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         source, *new = tables = [Table(rows, HOUR) for rows in (number_rows(2_560), {}, {}, {})]
@@ -249,6 +261,7 @@ def test_stores_of_two_releases_are_filled(old_type: Any, releases: str) -> None
             await cluster.start_node(setup=table.attach, wait=False)
         await wait_until(lambda: all(table.is_ready() for table in new), 900)
         assert all(table.rows == source.rows for table in new)
+        assert releases.startswith("old") or "cannot copy" not in caplog.text
 
 
 @pytest.mark.parametrize("releases", ["old new", "new old"])
@@ -279,4 +292,4 @@ def test_simultaneous_repair_by_the_last_release_is_never_wrong_or_stuck(old_typ
             assert all(len(other.rows) == len(ROWS) + 4 for other in tables)
 
         async with asyncio.timeout(1_500):
-            await asyncio.gather(*map(repair, tables[:3]))
+            await asyncio.gather(*map(repair, tables))
