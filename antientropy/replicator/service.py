@@ -188,7 +188,7 @@ class ReplicatorService(RepairService):
             async with aclosing(self._follow(keyspace, options, ranges, wait_seconds=wait_seconds)) as updates:
                 async for update in updates:
                     if update.is_last:
-                        result = self._add_stores(keyspace, update)
+                        result = self._add_stores(keyspace, peers, update)
                     yield result or update
         finally:
             if result is not None and result.state is RepairState.COMPLETED:
@@ -205,13 +205,16 @@ class ReplicatorService(RepairService):
         down_endpoints = {view.endpoint for views in stores if not any(map(is_up, views)) for view in views}
         return bool(result.skipped) and down_endpoints.issuperset(result.skipped)
 
-    def _add_stores(self, keyspace: str, result: RepairUpdate) -> RepairUpdate:
-        """Return the last update with the number of stores that were compared, and the names of the stopped ones."""
+    def _add_stores(self, keyspace: str, peers: Collection[str], result: RepairUpdate) -> RepairUpdate:
+        """Return the last update with the number of stores that were compared, and the names of the omitted ones."""
         if result.state in {RepairState.COMPLETED, RepairState.PARTIAL}:
             noun = "store" if result.store_count == 1 else "stores"
             result = replace(result, message=f"{result.message}; {result.store_count} {noun} compared")
         stores = Stores(self._gossiper, keyspace)
-        if stopped := sorted(stores.list_others(has_stopped).keys() - stores.list_peers().keys()):
-            note = f"{len(stopped)} stopped replica(s) not repaired: {', '.join(stopped[:_STOPPED_NAMED_MAX])}"
-            result = replace(result, message=f"{result.message}; {note}", notes=(*result.notes, note))
+        running = stores.list_peers().keys()
+        omitted = {"stopped": stores.list_others(has_stopped).keys() - running, "newly started": running - peers}
+        for kind, names in omitted.items():
+            if names:
+                note = f"{len(names)} {kind} replica(s) not repaired: {', '.join(sorted(names)[:_STOPPED_NAMED_MAX])}"
+                result = replace(result, message=f"{result.message}; {note}", notes=(*result.notes, note))
         return result

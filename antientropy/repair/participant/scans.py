@@ -37,7 +37,7 @@ from antientropy.v1 import repair_pb2 as pb
 _WAIT_SECONDS: Final = 1.0
 _LEASE_POLL_SECONDS: Final = 0.05
 _ALL_PARTITIONS: Final = range(BUCKETS)
-_LOST_TURN_MESSAGE: Final = "this repair has lost its turn because of a pause or a restart; run the repair again"
+_LOST_TURN_MESSAGE: Final = "this repair has lost its turn because of a pause or a restart"
 
 
 @dataclass(slots=True)

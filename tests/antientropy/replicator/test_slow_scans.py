@@ -170,6 +170,18 @@ def test_store_that_restarts_during_a_repair_gets_no_second_turn() -> None:
         assert ((await repair).state, b.rows) == (RepairState.COMPLETED, ROWS)  # It is repeated from its start.
 
 
+def test_store_that_returns_during_a_repair_is_named() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = Table(ROWS), Table({}, name="late")
+        await start(cluster, a, b, scan_seconds=20)
+        await cluster.stop(b.member)
+        repair = asyncio.create_task(a.repair())
+        await asyncio.sleep(3)
+        await cluster.restart(b.member)
+        assert "late" in (await repair).notes[-1]
+
+
 # --- workers that come and go ---
 
 
