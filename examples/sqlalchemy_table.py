@@ -10,7 +10,7 @@ import logging
 import re
 import socket
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
@@ -117,8 +117,7 @@ class Field:
 def encode_row(fields: dict[str, Field], record: Sequence[Any]) -> Row:
     # Without its NULLs, a row keeps its value when one replica gains a column before the others.
     values = {name: fields[name].encode(value) for name, value in zip(fields, record, strict=True) if value is not None}
-    key, version = values.pop("id"), values.pop("updated_at")
-    return key, version, json.dumps(values, sort_keys=True, ensure_ascii=False)
+    return values.pop("id"), values.pop("updated_at"), json.dumps(values, sort_keys=True, ensure_ascii=False)
 
 
 def decode_row(fields: dict[str, Field], key: str, version: int, text: str) -> dict[str, Any]:
@@ -137,21 +136,7 @@ def begin_transaction(engine: sa.Engine) -> Iterator[sa.Connection]:
         yield db
 
 
-def poll(tenure: Tenure, name: str, push_writes: Callable[[datetime, set[Any]], set[Any]]) -> None:
-    # `since` follows the clock and not the rows, so a timestamp in the future cannot hide later writes.
-    since, pushed = datetime.now(UTC) - TAKEOVER_WINDOW, set[Any]()
-    while tenure.is_active:
-        started_at = datetime.now(UTC)
-        try:
-            pushed = push_writes(since, pushed)
-            since = started_at - COMMIT_WINDOW
-        except sa.exc.SQLAlchemyError as error:  # `since` stays, so the next poll covers the outage.
-            logger.warning("cannot poll %s: %s", name, error)
-            tenure.sleep(1)
-        tenure.sleep(POLL_SECONDS if len(pushed) < 10 * PAGE_ROWS else 1)  # Each poll lists all recent keys.
-
-
-def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: str) -> Replicator:
+def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: str) -> Replicator:  # noqa: PLR0915 - closures
     """Replicate a table that has the columns `id` and `updated_at`. Call this in each worker, before `g` starts."""
     # The type is checked, because SQLite numbers an INTEGER PRIMARY KEY even without AUTOINCREMENT.
     if table.primary_key.columns.keys() != ["id"] or not isinstance(table.c.id.type, sa.Uuid | sa.String):
@@ -169,9 +154,17 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
     upsert = insert.on_conflict_do_update(index_elements=["id"], set_=dict(insert.excluded), where=is_newer)
     merged: set[Any] = set()  # The keys and versions that came from peers, which need no push.
 
-    def fetch(query: sa.Executable) -> Sequence[Any]:
+    def read_rows(db: sa.Connection, query: sa.Executable) -> Sequence[Any]:
+        records = db.execute(query).all()
+        # A column may have been added since the start. Without its value, a copy of the row would count as equal.
+        for name in {column["name"] for column in sa.inspect(db).get_columns(raw.name, raw.schema)} - set(raw.c.keys()):
+            if db.execute(select.where(raw.c.id.in_([row.id for row in records]), sa.column(name).is_not(None))).all():
+                raise sa.exc.NoSuchColumnError(f"{table.name} has the new column {name}; restart to replicate it")
+        return records
+
+    def fetch(query: sa.Executable, *, are_rows: bool = True) -> Sequence[Any]:
         with begin_transaction(engine) as db:
-            return db.execute(query).all()
+            return read_rows(db, query) if are_rows else db.execute(query).all()
 
     def scan() -> Iterator[Row]:
         # One long transaction would block a migration, and every query behind it. SQLite's log would also grow.
@@ -183,7 +176,7 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
     def merge(rows: list[Row]) -> None:
         with begin_transaction(engine) as db:  # In key order, two workers cannot deadlock.
             keys = db.scalars(upsert.returning(raw.c.id), [decode_row(fields, *row) for row in sorted(rows)]).all()
-            stored = db.execute(select.where(raw.c.id.in_(keys))).all() if keys else []
+            stored = read_rows(db, select.where(raw.c.id.in_(keys))) if keys else []
             if altered := {encode_row(fields, record) for record in stored} - set(rows):
                 raise ValueError(f"{table.name} cannot store the row {min(altered)[0]} exactly; check its types")
             if len(merged) > MERGED_ROWS_MAX:
@@ -202,21 +195,29 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
                 push_page(keys[: len(keys) // 2])
                 push_page(keys[len(keys) // 2 :])
 
-    def push_writes(since: datetime, already_pushed: set[Any]) -> set[Any]:
-        """Push each write after `since` once, and return them all."""
-        is_recent = raw.c.updated_at > fields["updated_at"].decode((since - EPOCH) // MICROSECOND)
-        writes = list(map(tuple, fetch(sa.select(raw.c.id, fields["updated_at"].selection).where(is_recent))))
-        keys = [write[0] for write in writes if write not in already_pushed and write not in merged]
-        for start in range(0, len(keys), PAGE_ROWS):
-            push_page(keys[start : start + PAGE_ROWS])
-        return set(writes)
+    def poll(tenure: Tenure) -> None:
+        # `since` follows the clock and not the rows, so a timestamp in the future cannot hide later writes.
+        since, pushed, version = datetime.now(UTC) - TAKEOVER_WINDOW, set[Any](), fields["updated_at"]
+        while tenure.is_active:
+            started_at, is_recent = datetime.now(UTC), raw.c.updated_at > version.decode((since - EPOCH) // MICROSECOND)
+            try:
+                writes = list(
+                    map(tuple, fetch(sa.select(raw.c.id, version.selection).where(is_recent), are_rows=False))
+                )
+                keys = [write[0] for write in writes if write not in pushed and write not in merged]
+                for start in range(0, len(keys), PAGE_ROWS):
+                    push_page(keys[start : start + PAGE_ROWS])
+                since, pushed = started_at - COMMIT_WINDOW, set(writes)
+            except sa.exc.SQLAlchemyError as error:  # `since` stays, so the next poll covers the outage.
+                logger.warning("cannot poll %s: %s", table.name, error)
+                tenure.sleep(1)
+            tenure.sleep(POLL_SECONDS if len(pushed) < 10 * PAGE_ROWS else 1)  # Each poll lists all recent keys.
 
     if engine.name == "sqlite":
-        fetch(sa.text("PRAGMA journal_mode = WAL"))  # Otherwise readers and writers block each other.
+        fetch(sa.text("PRAGMA journal_mode = WAL"), are_rows=False)  # Otherwise readers and writers block each other.
     replicator = Replicator(g, table.name, scan, merge, store=store)
     # Each database elects one of its workers to poll. A role has at most 64 bytes.
-    role = f"poll-{hashlib.sha256(f'{table.name} {store}'.encode()).hexdigest()[:16]}"
-    g.run_while_leader(role, lambda tenure: poll(tenure, table.name, push_writes))
+    g.run_while_leader(f"poll-{hashlib.sha256(f'{table.name} {store}'.encode()).hexdigest()[:16]}", poll)
     return replicator
 
 

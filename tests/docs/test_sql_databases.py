@@ -242,6 +242,26 @@ def test_scan_blocks_no_migration_and_returns_each_row_once(create: Create, dial
 
 
 @pytest.mark.parametrize("dialect", DIALECTS)
+def test_row_is_never_sent_without_a_column_that_was_added_later(
+    create: Create, dialect: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    database, pushed, tenure = create(dialect, "INT"), list[Any](), Mock(is_active=True)
+    database.insert(["1"], FUTURE)
+    store = database.load()
+    database.execute("ALTER TABLE t ADD COLUMN coupon TEXT")
+    ((key, version, value),) = store.scan()
+    database.execute("UPDATE t SET coupon = 'SAVE'")
+    with pytest.raises(sa.exc.SQLAlchemyError, match="coupon"):
+        list(store.scan())
+    with pytest.raises(sa.exc.SQLAlchemyError, match="coupon"):
+        store.merge([(key, version + 1, value)])
+    store.push, tenure.sleep = pushed.extend, lambda _: tenure.configure_mock(is_active=False)
+    store.poll(tenure)
+    assert (pushed, "restart" in caplog.text) == ([], True)
+    assert list(database.load().scan()) == [(key, version, '{"coupon": "SAVE", "x": 1}')]
+
+
+@pytest.mark.parametrize("dialect", DIALECTS)
 def test_largest_merge_stays_below_the_limit_on_parameters(create: Create, dialect: str) -> None:
     database = create(dialect, "INT" + "".join(f", c{number} INT" for number in range(14)))
     database.load().merge([(str(number), 1, "{}") for number in range(4096)])
@@ -260,7 +280,7 @@ def test_poll_reads_rows_with_equal_versions_in_pages_and_skips_merged_rows(crea
     queries.clear()
     store.poll(tenure)
     assert len(pushed) == len(set(pushed)) == 1700
-    assert 4 <= len(queries) <= 10
+    assert 4 <= sum("FROM t " in arguments[2] for arguments in queries) <= 10
 
 
 def test_members_fill_push_and_repair_on_postgresql(create: Create, eventually: Callable[..., None]) -> None:
