@@ -159,7 +159,7 @@ def test_scan_that_hangs_holds_the_next_repair_for_a_bounded_time(is_local: bool
 def test_store_that_restarts_during_a_repair_gets_no_second_turn() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        a, b = Table(ROWS), Table({})
+        a, b = Table(ROWS), Table(number_rows(9))
         await start(cluster, a, b, scan_seconds=60)
         repair = asyncio.create_task(a.replicator.repair())
         await asyncio.sleep(5)
