@@ -13,9 +13,11 @@ from typing import Any
 
 import pytest
 from releases import extract_last_release
+from repair_peers import PeerNetwork
 from replicated_dicts import HOUR, Store, count_scans, fail, in_cluster, list_workers, number_rows
 
 from antientropy import AsyncReplicator, RepairError, RepairState
+from antientropy.v1.repair_pb2 import ScanRequest
 from gossiper.testing import Fault, FaultKind, MemoryCluster
 
 pytestmark = pytest.mark.slow
@@ -156,7 +158,23 @@ def test_scan_that_hangs_holds_the_next_repair_for_a_bounded_time(is_local: bool
         assert b.rows == ROWS
 
 
-def test_store_that_restarts_during_a_repair_gets_no_second_turn() -> None:
+def test_lost_turn_is_not_granted_again() -> None:
+    @in_cluster
+    async def _(_cluster: MemoryCluster) -> None:
+        peers, endpoint = PeerNetwork(), "127.0.0.1:7000"
+        node = peers.add_node()
+        (keyspace,), client = node.service.watermarks, peers.make_client(node)
+        renewal = ScanRequest(keyspace=keyspace, scan=1, turn_for=endpoint, held_turn=1)
+        await client.scan(ScanRequest(keyspace=keyspace, scan=1, turn_for=endpoint))
+        assert not (await client.scan(renewal)).error
+        await asyncio.sleep(20)
+        await node.service.close_expired_sessions()
+        assert "turn" in (await client.scan(renewal)).error
+        assert not (await client.scan(ScanRequest(keyspace=keyspace, scan=2, turn_for=endpoint))).waits_for
+        await peers.close()
+
+
+def test_repair_is_repeated_if_a_store_restarts_during_its_scan() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, b = Table(ROWS), Table(number_rows(9))
