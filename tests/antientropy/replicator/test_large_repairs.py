@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from itertools import pairwise
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 from replicated_dicts import Rows, Store, in_cluster, number_rows
 
 from antientropy import RepairState
+from antientropy.replica import indexed
 from gossiper.testing import MemoryCluster
 
 pytestmark = pytest.mark.slow
@@ -136,3 +138,24 @@ def test_damaged_copy_is_never_merged(coordinator: int, damage: str, monkeypatch
         monkeypatch.setattr(os, "pread", lambda *arguments: read(*arguments).replace(old, new))
         result = await stores[coordinator].replicator.repair()
         assert (result.state is RepairState.COMPLETED, target.calls) == (False, [])
+
+
+def test_index_that_is_still_growing_does_not_replace_that_of_the_next_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    index_all_rows, builds = indexed.index_all_rows, list[tuple[object, int]]()
+
+    def record_thread(store: Any, *arguments: Any) -> None:
+        builds.append((store, threading.get_ident()))
+        index_all_rows(store, *arguments)
+
+    monkeypatch.setattr(indexed, "index_all_rows", record_thread)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, number_rows(9000), {})
+        for _ in range(2):
+            b.rows.clear()
+            await b.repair()
+            assert b.rows == a.rows
+
+    assert len(builds) > 4, "no index has grown"
+    assert len(set(builds)) == 2, "the builds of a store ran in several threads, so one can overtake another"
