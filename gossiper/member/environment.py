@@ -1,4 +1,4 @@
-"""Gives the attachments of ``antientropy`` the network, the clock and the files that a test has replaced."""
+"""Gives the attachments of ``antientropy`` the state of the search, and whatever a test may have replaced."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ class Environment:
         memory_network: The network of a member that has a ``MemoryTransport``, and thus no gRPC server. Otherwise None.
         wall_clock: A function that returns the member's time in seconds since the epoch. It may be virtual.
         locate: A function that returns the path to use for one of the application's. Only a sandbox changes it.
+        is_searching: A function that returns True while the member may have yet to learn of others that are running.
     """
 
     memory_network: MemoryNetwork | None
     wall_clock: Callable[[], float]
     locate: Callable[[Path], Path]
+    is_searching: Callable[[], bool]

@@ -89,7 +89,9 @@ class Supervisor:
 
             if isinstance(self._transport, MemoryTransport):
                 network = self._transport.network
-        return Environment(network, lambda: self._clock().wall, self._locate)
+        return Environment(
+            network, lambda: self._clock().wall, self._locate, lambda: self.current.runner.engine.lifecycle.is_searching
+        )
 
     def _build_instance(self, config: GossipConfig) -> Instance:
         tls = None

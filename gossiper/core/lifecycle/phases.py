@@ -21,6 +21,9 @@ from gossiper.core.state.local import LocalEndpoint
 
 #: How long a joining node whose peers have all disappeared waits for others.
 ALONE_INTERVALS: Final = 10
+#: How long a founder searches on if all targets are ports of its own host, where no link can be down. Members
+#: on other hosts that are not seeds have this long to find it before it leads.
+LOCAL_ALONE_INTERVALS: Final = 3
 #: How long a node waits for the states of the peers that it knows only by address, after its first complete exchange.
 SYNC_INTERVALS: Final = 5
 #: How long a node waits for a complete exchange after an incomplete one. States may change faster than they arrive.
@@ -90,6 +93,8 @@ class Lifecycle:
         self.timer = Timer(state.table)
         self._state, self._local = state, local
         self._search_until = math.inf
+        self._found_by = math.inf
+        """The time by which the members that are not seeds have found a seed that started with this node."""
         self._sync_until = math.inf
         """The time from which this node no longer waits for states."""
         self._has_exchanged = False
@@ -100,6 +105,11 @@ class Lifecycle:
     def is_starting(self) -> bool:
         """Whether this node is still in generation 0."""
         return self.phase is Phase.SEARCHING
+
+    @property
+    def is_searching(self) -> bool:
+        """Whether there may be members that this node has yet to learn of. Two new nodes can find each other first."""
+        return self.phase not in {Phase.MEMBER, Phase.ISOLATED} or self._state.now.monotonic < self._found_by
 
     @property
     def was_reached(self) -> bool:
@@ -121,6 +131,7 @@ class Lifecycle:
         """Begin to take part. A node that has found no member keeps searching for ``search_seconds``."""
         self.apply(Progress.CLUSTER_FOUND if has_view else Progress.NO_CLUSTER_FOUND)
         self._search_until = self._state.now.monotonic + (self._wait(ALONE_INTERVALS) if has_view else search_seconds)
+        self._found_by = self._state.now.monotonic + min(search_seconds, self._wait(LOCAL_ALONE_INTERVALS))
         self.update()
 
     def record_exchange(self, *, is_complete: bool) -> None:
