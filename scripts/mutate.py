@@ -83,6 +83,8 @@ TARGETS: Final = {
     "repair_status": ("antientropy/core/repair_status.py", "antientropy/core/test_repair_status.py"),
     "pushes": ("antientropy/replicator/pushes.py", REPLICATOR_TESTS),
     "outbox": ("antientropy/core/outbox.py", "antientropy/core/test_outbox.py antientropy/replicator/test_hints.py"),
+    "readiness": ("antientropy/core/readiness.py", "antientropy/core/test_readiness_rules.py"),
+    "copies": ("antientropy/core/copies.py", "antientropy/core/test_readiness_rules.py"),
     "filling": ("antientropy/replicator/filling.py", "antientropy/replicator/test_filling.py"),
     "replicator_status": ("antientropy/replicator/status.py", REPLICATOR_TESTS),
     "replicator_triggers": ("antientropy/replicator/triggers.py", REPLICATOR_TESTS),

@@ -153,10 +153,6 @@ class RepairFault:
     purged_endpoint: str = ""
 
 
-class RowFault(RepairFault):
-    """A fault that reports skipped rows. The repair of the other rows has continued."""
-
-
 @dataclass(frozen=True, slots=True)
 class RepairUpdate:
     """A progress report from a repair.

@@ -113,6 +113,7 @@ class _ReplicatorBase(Generic[G]):
         *,
         store: str | None = None,
         interval_seconds: float | None = 3600.0,
+        serve_stale: bool = False,
     ) -> None:
         if not isinstance(gossiper, self._gossiper_type):
             raise TypeError(
@@ -129,6 +130,8 @@ class _ReplicatorBase(Generic[G]):
             raise ValueError(
                 f"interval_seconds must be above 0, or None for no automatic repairs, got {interval_seconds}"
             )
+        if type(serve_stale) is not bool:  # The text "false" from an environment variable would switch it on.
+            raise TypeError(f"serve_stale must be a bool, got {serve_stale!r}")
         keyspaces = _keyspaces[id(gossiper)] = _keyspaces.get(id(gossiper)) or _Keyspaces(gossiper)
         if keyspace in keyspaces.functions:
             raise ValueError(f"this gossiper already has a replicator for the keyspace {keyspace!r}")
@@ -137,7 +140,7 @@ class _ReplicatorBase(Generic[G]):
         keyspaces.functions[keyspace] = scan, merge
         self._gossiper: G = gossiper
         self._keyspaces, self._keyspace, self._interval_seconds = keyspaces, keyspace, interval_seconds
-        self._store = store
+        self._serve_stale = serve_stale
         self._written = RowQueue()
         finalize(self, _warn_of_unsent_rows, keyspace, self._written)  # At the latest, this runs at the exit.
         self._sender: PushSender | None = None
@@ -191,20 +194,17 @@ class _ReplicatorBase(Generic[G]):
         shared = SharedStatus(member, keyspace, self._interval_seconds, member.environment.wall_clock)
         service.statuses[keyspace] = shared
         triggers = RepairTriggers(member, keyspace, shared, partial(service.repair, keyspace))
-        sender = self._sender = PushSender(application, self._written, shared, service.metrics)
+        sender = self._sender = PushSender(keyspace, self._written, shared, service.metrics)
         self._started_pid = os.getpid()
         receiver = PushReceiver(application)
-        if self._store is None:  # No other worker can scan the rows that this one merges.
-            application.may_merge_pushes.set()
         # This precedes the task, so that the member is not ready for a moment before its store is filled.
-        filler = Filler(service, keyspace)
+        filler = Filler(service, keyspace, serve_stale=self._serve_stale)
         if self._interval_seconds is None:
             filler.close()
 
         async def describe(endpoint: str, generation: int, push_id: int) -> dict[str, Any]:
             description = filler.describe()._replace(
                 knows_caller=sender.has_target((generation, endpoint)),
-                caller_was_empty=shared.was_empty(endpoint),
                 is_merging=push_id in receiver.push_ids,
             )
             return description._asdict()
@@ -217,11 +217,11 @@ class _ReplicatorBase(Generic[G]):
                 tasks.create_task(shared.follow_members())
                 tasks.create_task(shared.publish_changes())
                 if self._interval_seconds is not None:
-                    await filler.run()
-                    filler.close()
+                    tasks.create_task(filler.run())
+                    await filler.closed.wait()
                     await triggers.run()
 
-        remove_gauges = service.metrics.add_source(partial(_collect_gauges, keyspace, shared, sender))
+        remove_gauges = service.metrics.add_source(partial(_collect_gauges, keyspace, shared, sender, filler))
         member.handler(build_handler_name(keyspace, "describe"))(describe)
         member.handler(build_handler_name(keyspace, "push"))(receiver)
         task = asyncio.create_task(_log_errors(replicate, member), name=f"replicator {keyspace}")
@@ -240,11 +240,12 @@ class _ReplicatorBase(Generic[G]):
                 await shared.publish()
 
 
-def _collect_gauges(keyspace: str, shared: SharedStatus, sender: PushSender) -> list[Sample]:
+def _collect_gauges(keyspace: str, shared: SharedStatus, sender: PushSender, filler: Filler) -> list[Sample]:
     labels = (("keyspace", keyspace),)  # A label for each store would add series with every rollout.
     return [
         Sample("antientropy_replicator_unrepaired_seconds", shared.measure_unrepaired_seconds(), labels),
         Sample("antientropy_replicator_repair_failing", float(shared.is_failing), labels),
+        Sample("antientropy_replicator_copy_failing", float(filler.is_failing), labels),
         Sample("antientropy_replicator_pending_rows", sender.count_pending_rows(), labels),
     ]
 
@@ -288,7 +289,7 @@ class Replicator(_ReplicatorBase[Gossiper]):
     A row is ``(key, version, value)``. Keys and values are ``str``, ``bytes`` or ``int``, and the value None is a
     deletion. The highest version wins. As in Dynamo and Cassandra, :meth:`push` sends a write to the live replicas, and
     a repair catches what that missed. It builds Merkle trees from a scan of every store, and sends only the rows that
-    differ. The gossiper starts and stops the replicator, and is not ready until a new store has copied the rows.
+    differ. The gossiper starts and stops the replicator, and is not ready until the store has a complete copy.
 
     A version is an ``int`` from 0 to 2**64 - 1. A replica is skipped if ``scan`` takes two minutes for a row, or
     ``merge`` for a call. Automatic repairs of all stores are at least 30 seconds apart, and one that does not complete
@@ -304,6 +305,9 @@ class Replicator(_ReplicatorBase[Gossiper]):
             one replica. Stores with the same name are never compared. The name must not contain a password.
         interval_seconds: The time between scheduled repairs. None switches off all automatic repairs of this member,
             including that after a missed push. The member then neither copies the rows at its start nor waits for them.
+        serve_stale: If True, the member is also ready once its copies from up to three stores have failed, or if no
+            source runs. Use it only for a database that has its rows and that no deployment deletes. With any other,
+            a rollout can lose all rows. It is named after Redis's ``replica-serve-stale-data``.
 
     Raises:
         TypeError: An argument has the wrong type, or a function is async.
@@ -370,6 +374,7 @@ class AsyncReplicator(_ReplicatorBase[AsyncGossiper]):
         merge: A function that stores the newer ones of a list of rows. It may be a coroutine function.
         store: The name of the database, if several processes share it.
         interval_seconds: The time between scheduled repairs, or None for no automatic repairs.
+        serve_stale: If True, the member may be ready without a complete copy. Use it only for a durable database.
 
     Example:
         >>> import asyncio

@@ -31,16 +31,15 @@ class Description(NamedTuple):
 
     generation: int
     is_filled: bool
-    had_rows: bool | None = None
-    """Whether the store had rows before its first worker started, or None if that is not known yet."""
+    had_rows: bool | None = False
+    """Only 0.2.0 reads this and ``caller_was_empty``. It rejects a reply that lacks a field."""
     wait_reason: str = ""
-    """The reason why the store is not filled."""
+    """The reason why the store keeps this member from being ready, or an empty string."""
     progress: int = 0
     """A number that grows while the store is being filled."""
     knows_caller: bool = True
     """Whether this member's pushes go to the store of the caller."""
     caller_was_empty: bool = False
-    """Whether the store of the caller has been marked as empty, and not as filled since."""
     is_merging: bool = False
     """Whether this member is handling the push that the caller has named."""
 
@@ -124,8 +123,6 @@ class PushReceiver:
         push_id = compute_push_id(fields[0], versions[0])
         self.push_ids.append(push_id)
         try:
-            await self._application.may_merge_pushes.wait()
-            self._application.prior_rows.add_pushed(newest.values())
             error = await self._application.merge(list(newest.values()))
         except StoreError as failure:
             return str(failure)

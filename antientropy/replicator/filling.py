@@ -1,42 +1,45 @@
 """Fills a store when its replicator starts, and keeps the member from being ready until then.
 
-A rollout stops the old stores once the new ones are ready, so a store that is ready too soon loses the rows for good.
-Each member gossips a :class:`~antientropy.replicator.replicas.Mark`. A *copy* is a repair with another store, the
-*source*. These rules hold:
+:mod:`antientropy.core.readiness` decides. This module gathers what is known of the stores, and runs the copies. Each
+member gossips a :class:`~antientropy.replicator.replicas.Mark`. These rules hold:
 
-1. The sources are the filled stores. If there is none, any store may have rows, and is a source.
-2. A store that had no rows keeps trying, with backoff, while a filled store is up or has been down only briefly. It
-   also waits for a source that may only be restarting, because a reload stops all workers of a store for a moment.
-3. In any other case, a store gives up after a few sources, so that a broken peer cannot keep it out of service.
-4. A copy counts only if its source has not restarted meanwhile, because the source may have lost its rows.
-5. A copy may skip single rows. An outage of the local database also skips rows, so ``merge`` must accept another row
-   afterward, and a second copy must do no better. The same limit holds for rows that ``merge`` drops silently.
-6. One worker of a store copies, and the others adopt its state. If any of them has found no rows, it had none. The
-   peers remember that for a worker that starts after all others have ended.
-7. Workers merge no push until they know whether their store had rows, or each could take the other's for old ones.
-8. A copy starts once the other members push to this store. One that stopped before it knew of the store could
+1. A copy starts once the other members push to this store. One that stopped before it knew of the store could
    otherwise send its last rows only to the source, after the scan.
-9. After a fault, the source may lack writes that only other stores have. A new store then also repairs with those.
-10. The oldest worker copies first. If it ends, the youngest takes over, because the next oldest is recycled next. The
-    worker that copies gossips a claim, so that the others leave the copy to it.
+2. A copy counts only if its source has not restarted meanwhile, because the source may have lost its rows.
+3. The first copy from a source also sends it the local rows. A retry only pulls, because the source's ``merge`` may
+   have been the cause.
+4. One worker of a store copies, and the others adopt its state.
+5. The oldest worker copies first. If it ends, the youngest takes over, because the next oldest is recycled next. The
+   worker that copies gossips a claim, so that the others leave the copy to it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections import defaultdict
+from collections import deque
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from typing import Final, cast
 
-from antientropy.errors import RepairError, StoreError
-from antientropy.gossip import build_gossip_key, publish_changes
+from antientropy.core.copies import CopyReport, find_fault
+from antientropy.core.modes import RepairMode
+from antientropy.core.readiness import Attempt, Copy, EndedStore, Filled, Situation, Wait, decide, has_tried_enough
+from antientropy.errors import RepairError
+from antientropy.gossip import GONE_STATUSES, build_gossip_key, publish_changes
+from antientropy.limits import REPLICAS_MAX
 from antientropy.repair.coordinator.scans import TURN_WAIT_PREFIX
-from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate, RowFault
+from antientropy.repair.models import RepairOptions, RepairUpdate
 from antientropy.replicator.calls import Description, fetch_description
-from antientropy.replicator.replicas import Mark, Stores, get_identity, get_preference, get_scan_preference, is_up
+from antientropy.replicator.replicas import (
+    Mark,
+    Stores,
+    get_identity,
+    get_scan_preference,
+    has_stopped,
+    is_up,
+    select_members,
+)
 from antientropy.replicator.service import ReplicatorService
 from antientropy.replicator.triggers import finish_repair
 from gossiper import CallError, EndpointView, GossipError
@@ -44,25 +47,17 @@ from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
 
-#: How long a new store waits for a filled one that is down, which is enough for a restart.
-DOWN_SECONDS_MAX: Final = 120.0
-#: How long it waits for the next member of a source whose last member has ended.
-RESTART_SECONDS_MAX: Final = 15.0
-#: The number of sources after which rule 3 gives up.
-_SOURCES_MAX: Final = 3
-#: The bounds of the delay before a source is tried again. Each attempt scans both stores.
-_BACKOFF_SECONDS_MIN: Final = 2.0
-_BACKOFF_SECONDS_MAX: Final = 60.0
-#: Rejected rows count as single ones up to this number, or up to this share of the stored rows.
-_REJECTED_ROWS_MAX: Final = 10
-_REJECTED_SHARE_MAX: Final = 0.1
+#: The number of attempts that are remembered. With the most sources, that still reaches the longest backoff.
+_ATTEMPTS_MAX: Final = 8 * REPLICAS_MAX
 #: The time for which a peer that does not reply may delay a start.
 _SURVEY_SECONDS: Final = 1.0
 #: The number of gossip intervals in which a source must be found alive.
 _PROBE_INTERVALS_MAX: Final = 3
-#: The number of gossip intervals that each worker gets to publish its claim, by rule 10.
-_CLAIM_INTERVALS: Final = 3
-#: The deadline for the reply by rule 4, without which the whole copy is repeated.
+#: The number of gossip intervals for which each store, and each worker by rule 5, goes before the next.
+_SLOT_INTERVALS: Final = 3
+#: The claim of a worker after a failed copy. Any other claim is "1".
+_FAILING_CLAIM: Final = "failing"
+#: The deadline for the reply by rule 2, without which the whole copy is repeated.
 _CONFIRM_SECONDS: Final = 10.0
 #: The bounds of the time between two checks of the peers. Most waits are over within milliseconds.
 _POLL_SECONDS_MIN: Final = 0.05
@@ -72,114 +67,98 @@ _Members = dict[str, list[EndpointView]]
 """Members by the name of their store."""
 
 
-@dataclass(slots=True)
-class _Backoff:
-    """The next delay for a source that has failed, and the end of the current one."""
-
-    seconds: float = _BACKOFF_SECONDS_MIN
-    ends_at: float = 0.0
-
-
 class Filler:
     """Fills the local store of one keyspace. The member is not ready from the creation of this object to :meth:`close`.
 
     Args:
         service: The repair service, which must have the status of the keyspace.
         keyspace: The name of the keyspace.
+        serve_stale: Whether the member may be ready before its store is filled.
+
+    Attributes:
+        closed: Set when the readiness is no longer withheld.
+        is_failing: Whether the store is not filled, and the last copy by any of its workers has failed.
     """
 
-    def __init__(self, service: ReplicatorService, keyspace: str) -> None:
-        self._service, self._keyspace = service, keyspace
-        self._application, self._shared = service.applications[keyspace], service.statuses[keyspace]
-        self._member, self._prior_rows = self._shared.member, self._application.prior_rows
+    def __init__(self, service: ReplicatorService, keyspace: str, *, serve_stale: bool) -> None:
+        self.closed: Final = asyncio.Event()
+        self.is_failing = self._is_filled = False
+        self._service, self._keyspace, self._serve_stale = service, keyspace, serve_stale
+        self._shared = service.statuses[keyspace]
+        self._member = self._shared.member
         self._stores = Stores(self._member, keyspace)
         self._clock = asyncio.get_running_loop().time
-        self._is_filled = False
+        self._slot_seconds = _SLOT_INTERVALS * self._member.config.interval_seconds
         self._claim_key = build_gossip_key("FILLED_BY_", keyspace)
         self._followed: EndpointView | None = None
         """The other worker that this one has last seen filling the store, if there was one."""
-        self._has_followed = False
-        """Whether such a worker has replied, and so may have merged rows since this one started."""
-        self._unclaimed_since = math.inf
-        self._backoffs: dict[str, _Backoff] = {}
-        self._source_seen_at: dict[str, float] = {}
-        """The last time at which each filled store was seen up, or catching up after a restart."""
-        self._down_since: dict[tuple[int, str], float | None] = {}
-        """The time since which each filled member has been down, or None while it is up."""
+        self._unclaimed_since = self._searched_at = math.inf
+        self._attempts = deque[Attempt](maxlen=_ATTEMPTS_MAX)
+        self._once_filled: _Members = {}
+        """The last known members of each store that was seen filled. A restart resets its mark."""
+        self._ended_at: dict[tuple[int, str], float] = {}
+        """The time at which each of those members has crashed or stopped, or infinity while it is up."""
         self._withheld, self._wait_reason, self._progress = ExitStack(), "", 0
-        self._set_wait_reason(f"repairing the keyspace {keyspace}")
+        self._set_activity("looking for a store with its rows")
 
     def describe(self) -> Description:
         """Return the state of the store for a peer."""
-        generation, had_rows = self._member.generation, self._prior_rows.answer_for_workers
-        return Description(generation, self._is_filled, had_rows, self._wait_reason, self._progress)
+        progress = 0 if self._is_filled else self._progress
+        return Description(self._member.generation, self._is_filled, wait_reason=self._wait_reason, progress=progress)
 
     async def run(self) -> None:
-        """Return once the store is filled. The member must have joined."""
-        announcement, poll_seconds = asyncio.create_task(self._announce_if_empty()), _POLL_SECONDS_MIN
-        try:
-            while not await self._try_to_fill():
-                await asyncio.sleep(poll_seconds)
-                poll_seconds = min(1.2 * poll_seconds, _POLL_SECONDS_MAX)
-        finally:
-            announcement.cancel()
-        self._is_filled = True
-        await self._publish({self._stores.mark_key: Mark.FILLED.value, self._claim_key: None})
-
-    async def _announce_if_empty(self) -> None:
-        while self._prior_rows.exist is not False:  # noqa: ASYNC110 - a scan, a push or a peer can decide this
-            await asyncio.sleep(_POLL_SECONDS_MIN)
-        await self._publish({self._stores.mark_key: Mark.EMPTY.value})
-
-    async def _publish(self, values: dict[str, str | None]) -> None:
+        """Return once the store is filled and this object is closed. The member must have joined."""
+        poll_seconds = _POLL_SECONDS_MIN
+        while not await self._try_to_fill():
+            await asyncio.sleep(poll_seconds)
+            poll_seconds = min(1.2 * poll_seconds, _POLL_SECONDS_MAX)
+        self._is_filled, self.is_failing = True, False
         with suppress(GossipError):  # Peers also ask a member whose mark says that it is filling.
-            await self._member.publish(values)
+            await self._member.publish({self._stores.mark_key: Mark.FILLED.value, self._claim_key: None})
+        self.close()
 
     def close(self) -> None:
-        """Stop withholding readiness and pushes."""
-        self._conclude(had_rows=bool(self._prior_rows.exist))
+        """Stop withholding readiness."""
         self._withheld.close()
+        self._wait_reason = ""
+        self.closed.set()
 
-    def _conclude(self, *, had_rows: bool) -> None:
-        self._prior_rows.conclude(exist=had_rows)
-        self._application.may_merge_pushes.set()
+    def _set_activity(self, activity: str) -> None:
+        self._set_wait_reason(f"filling the keyspace {self._keyspace}: {activity}")
 
     def _set_wait_reason(self, reason: str) -> None:
-        if reason != self._wait_reason:
+        if reason != self._wait_reason and not self.closed.is_set():
             with self._withheld.pop_all():  # The old reason ends last, so that the member is not ready in between.
                 self._report_progress = self._withheld.enter_context(self._member.withhold_readiness(reason))
             self._wait_reason = reason
 
     def _set_progress(self, progress: int) -> None:
-        if progress != self._progress:
+        if progress != self._progress and not self.closed.is_set():
             self._progress = progress
             self._report_progress()
 
     # --- the other workers of the store ---
 
     async def _try_to_fill(self) -> bool:
-        """Take one step by rule 6, and return True if the store is filled."""
+        """Take one step by rule 4, and return True if the store is filled."""
         workers = self._stores.list_other_workers()
+        self._observe({})  # A worker that takes over later must know which stores were filled.
         # The mark of a worker is not enough, because the worker may have crashed and taken the rows with it.
         replies = await self._describe_all(workers, _SURVEY_SECONDS)
         if any(reply.is_filled for reply in replies.values()):
             return True
-        if answers := [reply.had_rows for reply in replies.values() if reply.had_rows is not None]:
-            self._conclude(had_rows=all(answers) and self._prior_rows.answer_for_workers is not False)
+        if self._serve_stale and any(not reply.wait_reason for reply in replies.values()):
+            self.close()
         if self._elect_copier(list(filter(self._stores.is_filling, workers))):
-            with suppress(GossipError):  # Without the claim, another worker copies too.
-                await publish_changes(self._member, {self._claim_key: "1"})
-            if self._has_followed and self._prior_rows.exist is None:
-                self._conclude(had_rows=False)  # Any rows may come from the worker that has ended.
-            return await self._try_next_source()
+            return await self._copy_until_wait()
         if self._followed and (reply := replies.get(self._followed.endpoint)):
-            self._has_followed = True
-            self._set_wait_reason(reply.wait_reason)
+            self.is_failing = self._followed.get(self._claim_key) == _FAILING_CLAIM
+            self._set_wait_reason(reply.wait_reason or self._wait_reason)
             self._set_progress(reply.progress)
         return False
 
     def _elect_copier(self, others: list[EndpointView]) -> bool:
-        """Apply rule 10 to the filling workers. Return True if this one copies, and record which other it follows."""
+        """Apply rule 5 to the filling workers. Return True if this one copies, and record which other it follows."""
         local = cast("EndpointView", self._member.member(self._member.endpoint))
         workers = sorted([local, *others], key=get_identity)
         claimant = next((view for view in workers if view.get(self._claim_key)), None)
@@ -190,179 +169,168 @@ class Filler:
         self._unclaimed_since = math.inf if claimant else min(self._unclaimed_since, self._clock())
         # Each worker claims after a delay, instead of waiting for a particular one that may run 0.2.0 and never claim.
         rank = sorted(workers, key=lambda view: get_scan_preference(view, [copier])).index(local)
-        delay_seconds = (rank + 1) * _CLAIM_INTERVALS * self._member.config.interval_seconds
-        return self._clock() >= self._unclaimed_since + delay_seconds
+        return self._clock() >= self._unclaimed_since + (rank + 1) * self._slot_seconds
 
-    # --- choosing a source ---
+    # --- gathering ---
 
-    async def _try_next_source(self) -> bool:
-        """Take one step by rules 1 to 3, and return True if the store is filled."""
-        peers = self._stores.list_peers()
-        filled = await self._find_filled(peers)
-        awaited = self._add_restarting(filled, peers)
-        sources = {name: views for name, views in (awaited or peers).items() if any(map(is_up, views))}
-        untried = sources.keys() - self._backoffs.keys()
-        has_tried_enough = not untried or len(self._backoffs) >= _SOURCES_MAX
-        if has_tried_enough and (not awaited or await self._has_prior_rows()):
-            has_seen_filled_store = bool(self._down_since)
-            if has_seen_filled_store or self._backoffs:  # Otherwise this is the first store of a new cluster.
-                logger.warning(
-                    "keyspace %s may be behind or incomplete: no other store could be copied", self._keyspace
-                )
-            return True
-        if not sources:
-            self._set_wait_reason(
-                f"waiting for the rows of keyspace {self._keyspace} from the store {min(awaited)}, which is down or "
-                "restarting; the wait ends without the rows if it stays away, or after `nodetool removenode`"
-            )
-            return False
-        ends_at = {name: self._backoffs.get(name, _Backoff()).ends_at for name in sources}
-        due = [name for name in sources if ends_at[name] <= self._clock()]
-        if not due:
-            return False
-        name = min(due, key=lambda name: (ends_at[name], get_preference(sources[name][0])))
-        if await self._try_source(name, sources[name]):
-            await self._repair_misses(name)
-            return True
-        if name in filled:  # The copy may have taken long.
-            self._source_seen_at[name] = self._clock()
-        return False
+    def _observe(self, replies: dict[str, Description]) -> tuple[Situation, _Members]:
+        """Return the situation, and the members from which each running store can be copied."""
+        if not self._member.environment.is_searching():
+            self._searched_at = min(self._searched_at, self._clock())
+        confirmed = {(reply.generation, endpoint) for endpoint, reply in replies.items() if reply.is_filled}
 
-    def _add_restarting(self, filled: _Members, peers: _Members) -> _Members:
-        """Return ``filled`` and the stores that may be restarting. Those have no member to copy from yet."""
-        now, seen_at = self._clock(), self._source_seen_at
+        def is_filled(view: EndpointView) -> bool:
+            return self._stores.get_mark(view) is Mark.FILLED or get_identity(view) in confirmed
+
+        # A member that is known only from an earlier run has generation 0. The search finds it if it runs.
+        peers = self._stores.list_others(lambda view: view.generation > 0)
+        running = select_members(peers, is_up)
+        filled = select_members(running, is_filled)
         for name, views in peers.items():
-            # A source that has returned empty is not worth waiting for, and may be waiting for this store.
-            is_catching_up = any(is_up(view) and self._stores.get_mark(view) is Mark.FILLING for view in views)
-            if any(map(is_up, filled.get(name, ()))) or (name in seen_at and is_catching_up):
-                seen_at[name] = now
-        return {name: [] for name in seen_at if now - seen_at[name] < RESTART_SECONDS_MAX} | filled
-
-    async def _find_filled(self, peers: _Members) -> _Members:
-        """Return the filled members of each other store that are up, or have been down only briefly."""
-        # The mark of a new store may arrive later than the stop of the store that it has replaced.
-        filling = [view for views in peers.values() for view in views if self._stores.is_filling(view)]
-        replies = await self._describe_all(filling, _SURVEY_SECONDS)
-        filled = defaultdict(list)
-        for name, views in peers.items():
-            for view in views:
-                reply = replies.get(view.endpoint)
-                is_filled = reply.is_filled if reply else self._stores.get_mark(view) is Mark.FILLED
-                if is_filled and self._measure_down_seconds(view) < DOWN_SECONDS_MAX:
-                    filled[name].append(view)
-        return filled
-
-    def _measure_down_seconds(self, view: EndpointView) -> float:
-        identity, now = get_identity(view), self._clock()
-        if is_up(view):
-            self._down_since[identity] = None
-            return 0.0
-        # Clocks may differ, so the time of the conviction counts only for a member that this one has never seen up.
-        if identity not in self._down_since and view.convicted_at:
-            self._down_since[identity] = now - max(0.0, self._member.environment.wall_clock() - view.convicted_at)
-        down_since = self._down_since[identity] = self._down_since.get(identity) or now
-        return now - down_since
-
-    async def _has_prior_rows(self) -> bool:
-        if self._prior_rows.exist is None:  # No copy has asked the peers, or scanned the store.
-            await self._survey_peers()
-            try:
-                await self._application.scan(lambda _: None, lambda _: None)
-            except StoreError:
-                self._conclude(had_rows=False)
-        return bool(self._prior_rows.exist)
-
-    # --- copying ---
-
-    async def _try_source(self, name: str, views: list[EndpointView]) -> bool:
-        self._set_wait_reason(
-            f"repairing the keyspace {self._keyspace} from the store {name}; if the log shows that it is broken, "
-            "stopping it ends the wait, but gives up the rows that only it has"
+            if name in self._once_filled or any(map(is_filled, views)):
+                self._once_filled[name] = views
+        identity = self._member.generation, self._member.endpoint
+        older = select_members(running, lambda view: self._stores.is_filling(view) and get_identity(view) < identity)
+        situation = Situation(
+            name=self._get_store(self._member.endpoint),
+            filled=list(filled),
+            unfilled=[name for name in running if name not in filled],
+            ended=self._list_ended(peers),
+            attempts=tuple(self._attempts),
+            searched_at=self._searched_at,
+            delay_seconds=len(older) * self._slot_seconds,
+            has_miss=self._shared.has_unrepaired_miss,
+            stale_interval_seconds=self._shared.interval_seconds if self.closed.is_set() else None,
         )
-        await self._survey_peers()
-        problem = await self._copy([min(views, key=get_scan_preference).endpoint], is_retry=name in self._backoffs)
-        if not problem and not await self._is_any_running(views):
-            problem = "it has stopped or restarted"
-        if not problem or not self._backoffs:  # A request for each retry would end the backoff of the repairs.
-            self._shared.request_repair()
-        if problem:
-            logger.warning("keyspace %s: cannot copy the rows of the store %s: %s", self._keyspace, name, problem)
-            backoff = self._backoffs.setdefault(name, _Backoff())
-            backoff.ends_at = self._clock() + backoff.seconds
-            backoff.seconds = min(2 * backoff.seconds, _BACKOFF_SECONDS_MAX)
-        return not problem
+        return situation, running | filled
 
-    async def _copy(self, endpoints: list[str], *, is_retry: bool) -> str:
-        """Copy by rule 5, and return the reason why that has not filled the store, or an empty string."""
-        reason = self._wait_reason
+    def _list_ended(self, peers: _Members) -> list[EndedStore]:
+        """Record the ends of the members of the stores that were seen filled, and return the stores that have ended."""
+        known, self._ended_at, ended = self._ended_at, {}, []
+        for name, views in list(self._once_filled.items()):
+            # A store is no longer listed if it was removed, but also if another has taken its endpoint.
+            if name not in peers and not any(map(self._is_superseded, views)):
+                del self._once_filled[name]
+                continue
+            for view in views:
+                identity = get_identity(view)
+                if name in peers and is_up(view):
+                    self._ended_at[identity] = math.inf
+                else:  # Clocks may differ, so the gossiped time counts only for a member that was never seen up.
+                    self._ended_at[identity] = min(self._clock(), known.get(identity, self._estimate_end(view)))
+            ended_at, has_crashed = max((self._ended_at[get_identity(view)], not has_stopped(view)) for view in views)
+            if ended_at < math.inf:
+                ended.append(EndedStore(name, ended_at, has_crashed))
+        return ended
+
+    def _is_superseded(self, view: EndpointView) -> bool:
+        current = self._member.member(view.endpoint) or view
+        return current.generation != view.generation and current.status not in GONE_STATUSES
+
+    def _estimate_end(self, view: EndpointView) -> float:
+        """Return the time of a crash or a stop from gossip, or infinity if that does not have it."""
+        # The generation is the time of the start, rounded down, and the heartbeat counts the intervals since.
+        stopped_at = view.generation + 1 + view.heartbeat * view.interval_ms / 1000
+        wall_time = stopped_at if has_stopped(view) else view.convicted_at or math.inf
+        return self._clock() + wall_time - self._member.environment.wall_clock()
+
+    def _get_store(self, endpoint: str) -> str:
+        view = self._member.member(endpoint)
+        return (view and self._stores.get_name(view)) or endpoint
+
+    # --- acting ---
+
+    async def _copy_until_wait(self) -> bool:
+        """Follow the decisions. Return True if the store is filled, and False if it has to wait."""
+        while True:
+            with suppress(GossipError):  # Without the claim, another worker copies too.
+                await publish_changes(self._member, {self._claim_key: _FAILING_CLAIM if self.is_failing else "1"})
+            # The mark of a new store may arrive later than the stop of the store that it has replaced.
+            filling = [view for views in self._stores.list_others(self._stores.is_filling).values() for view in views]
+            situation, members = self._observe(await self._describe_all(filling, _SURVEY_SECONDS))
+            step = decide(situation, self._clock())
+            if isinstance(step, Filled):
+                if situation.ended and all(attempt.fault or not attempt.copy.are_filled for attempt in self._attempts):
+                    logger.warning("keyspace %s may be behind or incomplete: no filled store is left", self._keyspace)
+                return True
+            if self._serve_stale and not self.closed.is_set() and has_tried_enough(situation, self._clock()):
+                if self.is_failing or situation.ended:
+                    logger.warning("keyspace %s may be behind, but is ready because of serve_stale", self._keyspace)
+                self.close()
+                return False
+            if isinstance(step, Wait):
+                self._set_activity(step.reason)
+                if step.is_bounded:  # wait_joined() must outlast it.
+                    self._set_progress(self._progress + 1)
+                return False
+            await self._attempt(step, {name: members[name] for name in step.sources})
+
+    async def _attempt(self, copy: Copy, sources: _Members) -> None:
+        """Run a copy by rules 1 to 3, and record its outcome."""
+        earlier_fault = next((attempt.fault for attempt in reversed(self._attempts) if attempt.copy == copy), "")
+        activity = earlier_fault or f"copying the rows of {', '.join(sources)}"
+        self._set_activity(activity)
+        await self._survey_peers()
+        endpoints = tuple(min(views, key=get_scan_preference).endpoint for views in sources.values())
+        report, message = await self._repair(endpoints, activity, is_retry=bool(earlier_fault))
+        fault = find_fault(report, self._get_store(self._member.endpoint), sources, self._get_store)
+        for name, views in sources.items():
+            if not fault and not await self._is_any_running(views):
+                fault = f"the store {name} has stopped or restarted during the copy"
+        # A request for each attempt would end the backoff of the repairs.
+        if not self._attempts or (not fault and self.is_failing):
+            self._shared.request_repair()
+        if fault:
+            logger.warning("keyspace %s: cannot copy all rows: %s. %s", self._keyspace, fault, message)
+            fault += " (see the log)"
+        self._attempts.append(Attempt(copy, self._clock(), fault))
+        self.is_failing = bool(fault)
+
+    async def _repair(self, endpoints: tuple[str, ...], activity: str, *, is_retry: bool) -> tuple[CopyReport, str]:
+        """Repair with ``endpoints``, and return the report and the last message."""
+        is_queued = False
 
         def report_progress(update: RepairUpdate) -> None:
-            if update.message.startswith(TURN_WAIT_PREFIX):
+            nonlocal is_queued
+            if update.message:
+                is_queued = update.message.startswith(TURN_WAIT_PREFIX)
                 obstacle = update.message.removeprefix(TURN_WAIT_PREFIX)
-                self._set_wait_reason(f"waiting for a turn to repair the keyspace {self._keyspace}: {obstacle}")
-            elif update.message:
-                self._set_wait_reason(reason)
+                self._set_activity(f"{activity}; waiting for a turn: {obstacle}" if is_queued else activity)
             # Failing again must not prolong start(), but waiting for a turn is not a failure.
-            if not is_retry or update.statistics.rows_optimal or self._wait_reason != reason:
+            if not is_retry or update.statistics.rows_optimal or is_queued:
                 self._set_progress(self._progress + 1)
 
         with suppress(TimeoutError):  # A repair skips a member that has not replied to a probe yet.
             async with asyncio.timeout(_PROBE_INTERVALS_MAX * self._member.config.interval_seconds):
                 while not all(map(self._member.is_alive, endpoints)):  # noqa: ASYNC110 - polls the member
                     await asyncio.sleep(_POLL_SECONDS_MIN)
-        store, previous_count = self._service.scanned_stores[self._keyspace], math.inf
-        store.on_merged = lambda: self._set_progress(self._progress + 1)  # start() must keep waiting for a slow store.
-        while True:  # The number of rejected rows falls with each pass.
-            rejected_before, absent_before = store.rejection_count, store.absence_count
-            updates = self._service.repair(self._keyspace, RepairOptions(peers=tuple(endpoints)))
-            try:
-                result = await finish_repair(updates, report_progress)
-            except RepairError as error:
-                return str(error)
-            count_max = max(min(_REJECTED_ROWS_MAX, store.row_count), _REJECTED_SHARE_MAX * store.row_count)
-            if store.absence_count - absent_before > count_max:
-                return "scan() lacks many of the rows that merge() has accepted"
-            if result.state is RepairState.COMPLETED:
-                return ""
-            has_only_skipped_rows = all(isinstance(fault, RowFault) for fault in result.faults)
-            if result.state is not RepairState.PARTIAL or not has_only_skipped_rows:
-                return result.message
-            rejected_count = store.rejection_count - rejected_before
-            if rejected_count and (rejected_count > count_max or not await self._application.is_merge_working()):
-                return result.message
-            if rejected_count >= previous_count:
-                logger.warning("keyspace %s is filled, except for single rows: %s", self._keyspace, result.message)
-                return ""
-            previous_count = rejected_count
-
-    async def _repair_misses(self, source: str) -> None:
-        """Apply rule 9. One attempt must do, or a single broken store would stop every rollout."""
-        if self._prior_rows.exist or not self._shared.has_unrepaired_miss:
-            return
-        filled = await self._find_filled(self._stores.list_peers())
-        endpoints = {
-            name: min(views, key=get_scan_preference).endpoint for name, views in filled.items() if is_up(views[0])
-        }
-        if endpoints.keys() - {source} and (problem := await self._copy(list(endpoints.values()), is_retry=False)):
-            logger.warning("keyspace %s may lack writes that its source has missed: %s", self._keyspace, problem)
+        # start() must keep waiting for a slow store.
+        self._service.scanned_stores[self._keyspace].on_merged = lambda: self._set_progress(self._progress + 1)
+        options = RepairOptions(peers=endpoints, mode=RepairMode.PULL if is_retry else RepairMode.REPAIR)
+        reports: list[CopyReport] = []
+        try:
+            result = await finish_repair(
+                self._service.repair(self._keyspace, options, reports=reports), report_progress
+            )
+        except RepairError as error:
+            return CopyReport(), str(error)
+        return reports[-1], result.message
 
     # --- requests to peers ---
 
     async def _survey_peers(self) -> None:
-        """Apply rule 8, and ask whether this store was empty (rule 6), as far as the peers reply in time."""
+        """Apply rule 1, as far as the peers reply in time."""
         views = [view for views in self._stores.list_peers().values() for view in views]
         deadline = self._clock() + _SURVEY_SECONDS
         while (seconds := deadline - self._clock()) > 0:
             replies = await self._describe_all(views, seconds)
-            if any(reply.caller_was_empty for reply in replies.values()):
-                self._conclude(had_rows=False)
             views = [view for view in views if view.endpoint in replies and not replies[view.endpoint].knows_caller]
             if not views:
                 return
             await asyncio.sleep(_POLL_SECONDS_MIN)
 
     async def _is_any_running(self, views: list[EndpointView]) -> bool:
-        """Apply rule 4."""
+        """Apply rule 2."""
         for view in views:
             if await self._describe(view, _CONFIRM_SECONDS):
                 return True

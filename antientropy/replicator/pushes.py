@@ -31,7 +31,7 @@ from antientropy.repair.metrics import RepairMetrics
 from antientropy.replicator.calls import MERGE_ERROR_PREFIX, compute_push_id, fetch_description, send_push
 from antientropy.replicator.replicas import Stores, get_identity, is_up
 from antientropy.replicator.status import SharedStatus
-from antientropy.stores.application import ApplicationStore, decode_field
+from antientropy.stores.application import decode_field
 from gossiper import (
     EndpointView,
     GossipError,
@@ -130,10 +130,8 @@ class _Target:
 class PushSender:
     """Sends the rows that the application adds to ``written``, on the event loop on which this is created."""
 
-    def __init__(
-        self, application: ApplicationStore, written: RowQueue, shared: SharedStatus, metrics: RepairMetrics
-    ) -> None:
-        self._member, self._keyspace, self._prior_rows = shared.member, application.keyspace, application.prior_rows
+    def __init__(self, keyspace: str, written: RowQueue, shared: SharedStatus, metrics: RepairMetrics) -> None:
+        self._member, self._keyspace = shared.member, keyspace
         self._written, self._shared, self._metrics = written, shared, metrics
         self._stores = Stores(self._member, self._keyspace)
         self._loop = asyncio.get_running_loop()
@@ -202,7 +200,6 @@ class PushSender:
         if self._are_targets_stale:
             self._update_targets()
         entries, has_overflowed = self._written.take()
-        self._prior_rows.add_pushed(entry.row for entry in entries)
         self._outbox.add(entries, self._loop.time())
         for target in self._targets.values():
             self._trim(target)

@@ -20,7 +20,7 @@ class Mark(Enum):
 
     FILLING = "filling"
     EMPTY = "empty"
-    """The store is being filled, and is known to have had no rows."""
+    """Only 0.2.0 gossips this. It means the same as ``FILLING``."""
     FILLED = "filled"
     UNKNOWN = "unknown"
     """The member does not fill its store, because its automatic repairs are off."""
@@ -54,6 +54,13 @@ def get_scan_preference(view: EndpointView, vanished: Collection[EndpointView] =
     """
     is_newcomer = any(view.generation >= other.generation for other in vanished)
     return not view.alive, not view.serving, is_newcomer, -view.generation, view.endpoint
+
+
+def select_members(
+    stores: Mapping[str, list[EndpointView]], is_included: Callable[[EndpointView], bool]
+) -> dict[str, list[EndpointView]]:
+    """Return the members of each store for which ``is_included`` is true. A store without one is omitted."""
+    return {name: included for name, views in stores.items() if (included := list(filter(is_included, views)))}
 
 
 class Stores:
@@ -98,11 +105,9 @@ class Stores:
 
     def list_others(self, is_included: Callable[[EndpointView], bool]) -> dict[str, list[EndpointView]]:
         """Return the members of the other stores for which ``is_included`` is true. A store without one is omitted."""
-        local_endpoint, stores = self._gossiper.endpoint, {}
-        for name, views in self.list_all().items():
-            if all(view.endpoint != local_endpoint for view in views) and any(map(is_included, views)):
-                stores[name] = list(filter(is_included, views))
-        return stores
+        stores, local_endpoint = self.list_all().items(), self._gossiper.endpoint
+        others = {name: views for name, views in stores if all(view.endpoint != local_endpoint for view in views)}
+        return select_members(others, is_included)
 
     def list_other_workers(self) -> list[EndpointView]:
         """Return the other members of the local store that are up, and are filled or filling."""

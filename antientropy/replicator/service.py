@@ -17,6 +17,7 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Final
 
+from antientropy.core.copies import CopyReport
 from antientropy.core.modes import RepairMode
 from antientropy.core.repair_status import RepairStatus
 from antientropy.core.tokens import TokenRange
@@ -112,9 +113,14 @@ class ReplicatorService(RepairService):
         return self.statuses[keyspace]
 
     async def repair(
-        self, keyspace: str, options: RepairOptions | None = None, *, wait_seconds: float | None = None
+        self,
+        keyspace: str,
+        options: RepairOptions | None = None,
+        *,
+        wait_seconds: float | None = None,
+        reports: list[CopyReport] | None = None,
     ) -> AsyncGenerator[RepairUpdate, None]:
-        """Repair the stores that ``options`` selects, by rule 1. Only the last update has a final state."""
+        """Repair the stores that ``options`` selects, by rule 1. Each repetition adds its report to ``reports``."""
         self._check_started()
         if not self._gossiper.has_joined:  # It would complete the repair as the only replica.
             raise RepairRequestError(f"cannot repair, because {self._gossiper.not_ready_reason()}")
@@ -123,7 +129,7 @@ class ReplicatorService(RepairService):
         with self._get_status(keyspace).announce_repair():
             for repeat_count in range(_REPEATS_MAX + 1):
                 peers, replaceable = self._choose_peers(keyspace, options, vanished), []
-                async with aclosing(self._repair_once(keyspace, options, peers, wait_seconds)) as updates:
+                async with aclosing(self._repair_once(keyspace, options, peers, wait_seconds, reports)) as updates:
                     async for update in updates:
                         if update.skipped and repeat_count < _REPEATS_MAX:
                             replaceable = await self._find_replaceable(keyspace, peers, update)
@@ -172,7 +178,12 @@ class ReplicatorService(RepairService):
         return replaceable
 
     async def _repair_once(
-        self, keyspace: str, options: RepairOptions, peers: Mapping[str, EndpointView], wait_seconds: float | None
+        self,
+        keyspace: str,
+        options: RepairOptions,
+        peers: Mapping[str, EndpointView],
+        wait_seconds: float | None,
+        reports: list[CopyReport] | None,
     ) -> AsyncGenerator[RepairUpdate, None]:
         """Repair with ``peers``, and record the outcome by rule 2."""
         shared = self._get_status(keyspace)
@@ -184,8 +195,9 @@ class ReplicatorService(RepairService):
         attempt, result = shared.status.create_attempt(shared.get_time()), None
         if is_attempt:
             shared.update(RepairStatus(attempt))
+        updates = self._follow(keyspace, options, ranges, wait_seconds=wait_seconds, reports=reports)
         try:
-            async with aclosing(self._follow(keyspace, options, ranges, wait_seconds=wait_seconds)) as updates:
+            async with aclosing(updates):
                 async for update in updates:
                     if update.is_last:
                         result = self._add_stores(keyspace, peers, update)

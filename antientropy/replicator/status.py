@@ -8,8 +8,7 @@
    wait for the backoff.
 4. A member that was cut off learns of an attempt that had started before its own request. It repeats the request.
 
-It also keeps two facts for ``filling`` that must outlast the members concerned: whether a write may have been missed
-since the last complete repair, and which stores have started empty and are not filled yet.
+For ``filling``, it also keeps whether a write may have been missed since the last complete repair.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from typing import Final
 
 from antientropy.core.repair_status import RepairStatus
 from antientropy.gossip import build_gossip_key, publish_changes
-from antientropy.replicator.replicas import Mark, Stores, get_identity, has_stopped, is_up
+from antientropy.replicator.replicas import Stores, has_stopped, is_up
 from gossiper import AsyncGossiper, EndpointView, EventsMissed, GossipError
 
 #: The prefix of the gossiped status of a member that is coordinating a repair.
@@ -46,14 +45,13 @@ class SharedStatus:
     def __init__(
         self, member: AsyncGossiper, keyspace: str, interval_seconds: float | None, wall_clock: Callable[[], float]
     ) -> None:
-        self._interval_seconds, self._wall_clock = interval_seconds, wall_clock
+        self.interval_seconds, self._wall_clock = interval_seconds, wall_clock
         self.member: Final = member
         self._stores = Stores(member, keyspace)
         self._key = build_gossip_key("REPAIRS_", keyspace)
         self._miss_key = build_gossip_key("MISSED_", keyspace)
         self._miss_settled_from = 0
         """The time from which a complete repair covers all known misses. Members gossip it, and keep the highest."""
-        self._empty_stores: set[str] = set()
         self._clock = asyncio.get_running_loop().time
         self.status = RepairStatus()
         self._attempted_at = self._clock()
@@ -74,9 +72,9 @@ class SharedStatus:
 
     def measure_seconds_until_due(self) -> float | None:
         """Return the time until the next repair, which is negative if it is overdue, or None if none is needed."""
-        if self._interval_seconds is None:
+        if self.interval_seconds is None:
             return 0.0 if self.status.is_requested else None
-        return self._attempted_at + self.status.compute_delay_seconds(self._interval_seconds) - self._clock()
+        return self._attempted_at + self.status.compute_delay_seconds(self.interval_seconds) - self._clock()
 
     def update(self, status: RepairStatus) -> None:
         """Merge ``status`` into the current one, apply rule 4, and have the result published."""
@@ -122,11 +120,6 @@ class SharedStatus:
         """Whether even a filled store may lack a write."""
         return self._miss_settled_from > self.status.completion.started_at
 
-    def was_empty(self, endpoint: str) -> bool:
-        """Return True if the store of a member has been marked as empty, and not as filled since."""
-        view = self._up_views.get(endpoint)
-        return view is not None and self._stores.get_name(view) in self._empty_stores
-
     @property
     def is_repairing(self) -> bool:
         """Whether this member, or another that is up, is coordinating a repair of any kind."""
@@ -163,7 +156,7 @@ class SharedStatus:
     def load(self) -> None:
         """Adopt the status of the cluster that this member has joined. The members that it finds are no arrivals."""
         for views in self._stores.list_all().values():
-            for view in sorted(views, key=get_identity):  # The mark of the latest member counts.
+            for view in views:
                 self._merge_view(view)
                 if is_up(view):
                     self._up_views[view.endpoint] = view
@@ -186,11 +179,6 @@ class SharedStatus:
         self.update(RepairStatus.decode(view.metadata.get(self._key, "").removeprefix(_REPAIRING_MARK)))
         if _TIME_PATTERN.fullmatch(settled_from := view.metadata.get(self._miss_key, "")):
             self._merge_miss(int(settled_from))
-        name, mark = self._stores.get_name(view), self._stores.get_mark(view)
-        if name is not None and mark is Mark.FILLED:
-            self._empty_stores.discard(name)
-        elif name is not None and mark is Mark.EMPTY and is_up(view) and name not in self._empty_stores:
-            self._empty_stores = {name} | (self._empty_stores & self._stores.list_all().keys())
 
     def _track_member(self, view: EndpointView) -> None:
         """Apply rules 1 and 2."""

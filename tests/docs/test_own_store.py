@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from pages import find_example
-from replicated_dicts import Store, in_cluster, number_rows, start
+from replicated_dicts import HOUR, Store, in_cluster, number_rows, start
 
 from antientropy import RepairState, Replicator, next_version
 from gossiper.testing import BlockingCluster, MemoryCluster
@@ -123,3 +123,14 @@ def test_merge_gets_at_most_the_documented_number_of_rows() -> None:
             b.rows.clear()
             await coordinator.repair()
         assert (sum(sizes), max(sizes) <= 4096) == (27_000, True)
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_probe_with_a_known_row_holds_a_store_that_has_founded_its_own_cluster(is_cut_off: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (old,), new = await start(cluster, {"installed": (1, "yes")}, interval_seconds=HOUR), Store({}, HOUR)
+        endpoint = "10.0.0.2:7000"
+        await cluster.start_node(endpoint, setup=new.attach, seeds=(endpoint if is_cut_off else old.member.endpoint,))
+        is_ready = load_recipe("def is_ready", g=new.member, rows=new.rows)["is_ready"]
+        assert (new.is_ready(), is_ready()) == (True, not is_cut_off)

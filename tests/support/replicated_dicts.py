@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, TypeVar
 
 from antientropy import AsyncReplicator, RepairState, RepairUpdate
+from antientropy.core.readiness import Copy, Situation, decide
 from gossiper import AsyncGossiper
 from gossiper.testing import MemoryCluster, run
 
 Rows = dict[Any, tuple[int, Any]]
 Scenario = Callable[[MemoryCluster], Awaitable[None]]
 HOUR = 3600.0
+S = TypeVar("S", bound="Store")
 
 
 class Store:
     """A dict, and the member that serves it last. Several members can serve it if it has a ``name``."""
 
-    replicator_type = AsyncReplicator
+    replicator_type: Callable[..., AsyncReplicator] = AsyncReplicator
 
     def __init__(
         self, rows: Rows, interval_seconds: float | None = None, keyspace: str = "kv", name: str | None = None
@@ -135,3 +137,11 @@ def count_scans(stores: Iterable[Store]) -> int:
 def list_workers(cluster: MemoryCluster, store: Store) -> list[AsyncGossiper]:
     """Return the running members of a store, oldest first."""
     return [member for member in store.replicators if member in cluster.nodes]
+
+
+def sort_sources(cluster: MemoryCluster, stores: Iterable[S]) -> list[S]:
+    """Return filled stores in the order in which the next member tries them, if its store has no name."""
+    untried, ordered = {store.name or store.member.endpoint: store for store in stores}, []
+    while isinstance(step := decide(Situation(f"10.0.0.{len(cluster.nodes) + 1}:7000", list(untried)), 0), Copy):
+        ordered.append(untried.pop(step.sources[0]))
+    return ordered

@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from antientropy import limits
+from antientropy.core.copies import CopyReport
 from antientropy.core.hashing import next_epoch
 from antientropy.core.modes import RepairMode
 from antientropy.core.rows import KeyBudget
@@ -41,7 +42,8 @@ from antientropy.repair.coordinator.scans import ScanClient
 from antientropy.repair.coordinator.session import RepairSession, SessionResult
 from antientropy.repair.history import RepairedRange, RepairHistory
 from antientropy.repair.membership import SelectedRange, describe_ring_change
-from antientropy.repair.models import RepairFault, RepairInfo, RepairState, RepairUpdate, RowFault
+from antientropy.repair.models import RepairFault, RepairInfo, RepairState, RepairUpdate
+from antientropy.replica.scanned import ScannedReplica
 from antientropy.replica.watermarks import compute_repair_version
 
 RepairedCallback = Callable[[Sequence[SelectedRange]], Awaitable[None]]
@@ -96,8 +98,6 @@ class RepairCoordinator:
         """The replicas that are excluded from the remaining ranges, with the reason for each."""
         self._faults: dict[str, list[TokenRange]] = {}
         """The ranges that may still be out of sync, by reason."""
-        self._row_faults: set[str] = set()
-        """The reasons that report skipped rows."""
         self._stale_errors: dict[str, StaleReplicaError] = {}
         """The error behind each fault that a stale replica has caused, by reason."""
         self._skipped_replicas: dict[str, str] = {}
@@ -115,6 +115,8 @@ class RepairCoordinator:
         """The repaired watermark to record if this repair completes, or 0 if versions are not timestamps."""
         self._batch_client = BatchClient(context, self.progress, self._repaired_version)
         self._scan_client = ScanClient(context, self.progress)
+        self.copy_report: Final = CopyReport(unreadable=self._scan_client.unreadable)
+        """The outcome for an application's own store, which is complete when the repair has ended."""
         self._lease_wait_seconds = context.wait_seconds
         self._synced: list[SelectedRange] = []
         """The ranges that ``on_synced`` has yet to receive, with the peers on which they are in sync."""
@@ -185,8 +187,9 @@ class RepairCoordinator:
         self.progress.report(describe_start(context.keyspace, context.options.mode, len(context.participants)) + scope)
         for endpoint in self._down_peers:
             self.progress.report(f"{endpoint} is down and will be skipped in this repair")
-        if context.replica.is_scanned:
+        if isinstance(context.replica, ScannedReplica):
             await self._scan()
+            self.copy_report.merges = context.replica.store.counts
             return
         await wait_for_index(context.replica, self.progress)
         if context.options.full:
@@ -240,6 +243,7 @@ class RepairCoordinator:
                 unequal_ranges.append(result)
                 continue
             self._participating_peers.update(result.peers)
+            self.copy_report.compared.update(result.peers)
             self.progress.add_pairs(compared=len(result.peers), equal=len(result.peers))
             if result.is_equal:
                 self._mark_repaired(result)
@@ -340,6 +344,10 @@ class RepairCoordinator:
                 return False
             self._record_session_faults(group[0].selection, outcome)
         self._participating_peers.update(outcome.peers)
+        if outcome.final_step.lacking_count is not None:
+            self.copy_report.compared.update(outcome.peers)
+            self.copy_report.lacking_count += outcome.final_step.lacking_count
+            self.copy_report.oversized |= outcome.peers_with_unsent_rows
         for (source, target), sums in outcome.previews.items():
             self.progress.add_preview(source, target, sums)
         for result in group:
@@ -383,7 +391,6 @@ class RepairCoordinator:
             if endpoint not in outcome.unresponsive_peers:
                 self._record_peer_fault(selection, endpoint, reason)
         self._stale_errors |= {str(error): error for error in outcome.stale_peers.values()}
-        self._row_faults.update(outcome.skipped_rows)
         for reason in outcome.skipped_rows:
             self._record_fault(selection, reason)
         if not outcome.final_step.complete and not outcome.skipped_rows:
@@ -467,8 +474,7 @@ class RepairCoordinator:
         options, repaired_ranges = self.context.options, [selection.token_range for selection in self.context.ranges]
         faults = [RepairFault(f"{endpoint} {reason}") for endpoint, reason in self._failed_peers.items()]
         for reason, ranges in self._faults.items():
-            fault_type = RowFault if reason in self._row_faults else RepairFault
-            fault = fault_type(reason, tuple(sorted(ranges)))
+            fault = RepairFault(reason, tuple(sorted(ranges)))
             if (error := self._stale_errors.get(reason)) is not None:
                 fault = replace(fault, stale_endpoint=error.stale_endpoint, purged_endpoint=error.purged_endpoint)
             faults.append(fault)

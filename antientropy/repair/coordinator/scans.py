@@ -24,6 +24,7 @@ from antientropy.repair.coordinator.progress import REPORT_INTERVAL_SECONDS, Rep
 from antientropy.repair.coordinator.session import CLOSE_TIMEOUT_SECONDS
 from antientropy.repair.coordinator.streaming import run_concurrently
 from antientropy.repair.rpc.client import translate_errors
+from antientropy.stores.application import SCAN_ERROR_PREFIX
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import escape_unprintable
 from peerkit.tasks import run_to_completion
@@ -36,6 +37,8 @@ class ScanClient:
     """The scans of one repair, on this node and on its peers. Call :meth:`aclose` when the repair ends."""
 
     def __init__(self, context: RepairContext, progress: RepairProgress) -> None:
+        self.unreadable: Final[set[str]] = set()
+        """The replicas whose function ``scan`` has failed or hung."""
         self._context, self._progress = context, progress
         self._scan_id = 0
         """The ID of the scan and of its turns. A row store is only checked, and has none."""
@@ -118,6 +121,7 @@ class ScanClient:
                     rows_read, progressed_at = response.rows_read, clock()
                     self._progress.set_fraction_done(self._progress.fraction_done)  # A start waits while updates come.
                 elif clock() - progressed_at > limits.NO_PROGRESS_SECONDS_MAX:
+                    self.unreadable.add(endpoint)
                     return (
                         f"has scanned no row for {limits.NO_PROGRESS_SECONDS_MAX:g} s: its store does not respond, or "
                         "another repair is using it"
@@ -127,6 +131,8 @@ class ScanClient:
                     self._progress.report(f"Waiting: {endpoint} has scanned {rows_read:,} rows")
         except PeerError as error:
             return error.detail
+        if response.error.startswith(SCAN_ERROR_PREFIX):
+            self.unreadable.add(endpoint)
         return f"failed: {_sanitize(response.error)}" if response.error else ""
 
     async def _poll(self, endpoint: str, request: pb.ScanRequest) -> pb.ScanResponse:

@@ -267,9 +267,9 @@ def test_push_that_reached_only_one_store_is_repaired_after_its_writer_has_gone(
         await asyncio.sleep(0.001)
         await (cluster.stop if ending == "stop" else cluster.kill)(c.member)
         b.merge = b.store_rows
+        assert (list(a.rows), b.rows) == (["key"], {})
         if ending == "kill and respawn":
             await cluster.restart(c.member)
-        assert (list(a.rows), b.rows) == (["key"], {})
         await cluster.wait_until(lambda: a.rows == b.rows, timeout_seconds=30)
 
 

@@ -3,11 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
 
 import pytest
-from replicated_dicts import HOUR, Rows, SlowStore, Store, break_off, count_scans, fail, in_cluster, number_rows
+from replicated_dicts import (
+    HOUR,
+    Rows,
+    SlowStore,
+    Store,
+    break_off,
+    count_scans,
+    fail,
+    in_cluster,
+    number_rows,
+    sort_sources,
+)
 
+from antientropy import AsyncReplicator, RepairState
 from antientropy.gossip import build_gossip_key
 from gossiper import AsyncGossiper, JoinError
 from gossiper.testing import MemoryCluster
@@ -29,7 +42,7 @@ async def start_filled(cluster: MemoryCluster, count: int, rows: Rows = ROWS) ->
     await stores[0].repair()
     for store in stores:
         store.scanned_at.clear()
-    return stores
+    return sort_sources(cluster, stores)
 
 
 async def add_worker(cluster: MemoryCluster, store: Store) -> AsyncGossiper:
@@ -78,46 +91,6 @@ def test_new_store_backs_off_until_its_broken_source_is_stopped(
         await cluster.stop(a.member)
         await cluster.wait_until(new.is_ready, timeout_seconds=17)
         assert "may be behind" in caplog.text
-
-
-@pytest.mark.parametrize(("rows", "down_seconds", "wait_seconds"), [({}, 0, 120), ({}, 100, 20), (OWN_ROWS, 0, 0)])
-def test_only_a_new_store_waits_for_one_that_is_down(rows: Rows, down_seconds: int, wait_seconds: int) -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        await cluster.start_node()
-        (a,), new, clock = await start_filled(cluster, 1), Store(rows, HOUR), asyncio.get_running_loop().time
-        await cluster.kill(a.member)
-        await cluster.converged()
-        await asyncio.sleep(down_seconds)
-        started_at = clock()
-        await add_worker(cluster, new)
-        await cluster.wait_until(new.is_ready, timeout_seconds=130)
-        assert clock() - started_at == pytest.approx(wait_seconds, abs=3)
-
-
-@pytest.mark.parametrize("worker_count", [1, 3])
-def test_store_that_had_rows_gives_up_after_three_sources(worker_count: int, caplog: pytest.LogCaptureFixture) -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        sources, old = await start_filled(cluster, 4), Store(OWN_ROWS, HOUR, name="db")
-        for source in sources:
-            source.scan = fail
-        workers = await asyncio.gather(*(add_worker(cluster, old) for _ in range(worker_count)))
-        await cluster.wait_until(lambda: not any(worker.not_ready_reason() for worker in workers), timeout_seconds=5)
-        assert (sum(bool(source.scanned_at) for source in sources), "may be behind" in caplog.text) == (3, True)
-
-
-def test_store_that_cannot_scan_waits_like_a_new_one() -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        await cluster.start_node()
-        (a,), unreadable = await start_filled(cluster, 1), Store(OWN_ROWS, HOUR)
-        await cluster.kill(a.member)
-        await cluster.converged()
-        unreadable.scan = fail
-        await add_worker(cluster, unreadable)
-        await asyncio.sleep(30)
-        assert "waiting for the rows" in unreadable.member.not_ready_reason()
 
 
 def test_broken_source_that_is_slow_does_not_keep_another_from_being_tried() -> None:
@@ -169,24 +142,6 @@ def test_filled_source_whose_mark_is_late_is_awaited() -> None:
 
 
 @pytest.mark.parametrize(
-    ("row_count", "rejected_count", "is_ready"),
-    [(2, 1, True), (2, 2, False), (50, 10, True), (50, 11, False), (220, 20, True), (220, 21, False)],
-)
-def test_only_single_rows_may_be_rejected(
-    row_count: int, rejected_count: int, is_ready: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        (a,), new = await start_filled(cluster, 1, number_rows(row_count)), Store({}, HOUR)
-        new.reject(number_rows(rejected_count).__contains__)
-        await add_worker(cluster, new)
-        await asyncio.sleep(10)
-        assert (new.is_ready(), len(new.rows)) == (is_ready, len(a.rows) - rejected_count)
-        messages = [record.message for record in caplog.records if record.name == "antientropy.replicator.filling"]
-        assert any("is filled, except for single rows" in message for message in messages) == is_ready
-
-
-@pytest.mark.parametrize(
     ("absent_count", "has_expired", "is_ready"), [(5, False, True), (40, False, False), (40, True, True)]
 )
 def test_many_absent_rows_fail_a_copy(absent_count: int, has_expired: bool, is_ready: bool) -> None:
@@ -234,7 +189,7 @@ def test_outage_at_the_last_row_is_not_taken_for_a_rejection(failure_count: int)
 
 
 @pytest.mark.parametrize("ending", ["stop", "kill"])
-def test_another_worker_takes_over_and_knows_that_the_store_was_empty(ending: str) -> None:
+def test_another_worker_takes_over_a_copy_that_fails(ending: str) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         (a,), new = await start_filled(cluster, 1), Store({}, HOUR, name="db")
@@ -248,32 +203,6 @@ def test_another_worker_takes_over_and_knows_that_the_store_was_empty(ending: st
         a.scan = a.list_rows
         await cluster.wait_until(new.is_ready)
         assert new.rows == ROWS
-
-
-def test_another_worker_takes_over_and_knows_that_the_store_had_rows() -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        (a,), old = await start_filled(cluster, 1), Store(OWN_ROWS, HOUR, name="db")
-        a.scan, a.scan_seconds = break_off, 30
-        first, _ = [await add_worker(cluster, old) for _ in range(2)]
-        assert not old.is_ready()
-        await cluster.stop(first)
-        await cluster.wait_until(old.is_ready, timeout_seconds=120)
-
-
-def test_write_of_another_worker_is_not_taken_for_an_old_row() -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        (a,), new = await start_filled(cluster, 1), Store({}, HOUR, name="db")
-        a.scan = fail
-
-        def attach_and_write(member: AsyncGossiper) -> None:
-            new.attach(member)
-            new.put("key")
-
-        await asyncio.gather(*(cluster.start_node(setup=setup, wait=False) for setup in (new.attach, attach_and_write)))
-        await asyncio.sleep(10)
-        assert all("stopping it" in worker.not_ready_reason() for worker in new.replicators)
 
 
 def test_removal_of_a_store_that_is_down_ends_the_wait() -> None:
@@ -303,42 +232,6 @@ def test_copy_from_a_source_that_has_restarted_empty_does_not_count() -> None:
         cluster.network.resume(b.member.endpoint)
         await cluster.wait_until(new.is_ready)
         assert (new.rows, bool(a.scanned_at)) == (ROWS, True)
-
-
-def test_push_that_precedes_the_first_scan_is_not_taken_for_an_old_row() -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        (a, b), new = await start_filled(cluster, 2), Store({}, HOUR)
-        a.scan = b.scan = fail
-        a.put("key")
-        cluster.network.hang(b.member.endpoint)  # This delays the scan.
-        await add_worker(cluster, new)
-        cluster.network.resume(b.member.endpoint)
-        await asyncio.sleep(10)
-        assert (new.received, new.is_ready()) == (["key"], False)
-
-
-def test_rows_of_a_worker_that_ends_before_it_reports_are_not_taken_for_old_ones() -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        (a,), new = await start_filled(cluster, 1), SlowStore({}, HOUR, name="db")
-        a.scan, new.scan_seconds = fail, 10
-        first, _ = [await add_worker(cluster, new) for _ in range(2)]
-        new.rows["merged by the first worker"], new.scan_seconds = (1, "v"), 0
-        await cluster.kill(first)
-        await asyncio.sleep(15)
-        assert not new.is_ready()
-
-
-def test_workers_merge_no_push_before_the_first_scan() -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        (a,), new = await start_filled(cluster, 1), SlowStore({}, HOUR, name="db")
-        a.scan_seconds, new.scan_seconds = 20, 4
-        a.put("key")
-        await add_worker(cluster, new)
-        assert new.received == []
-        await cluster.wait_until(lambda: new.received == ["key"], timeout_seconds=3)
 
 
 def test_worker_adopts_the_mark_only_from_one_that_replies() -> None:
@@ -377,12 +270,13 @@ def test_last_write_of_a_member_that_learns_late_of_a_new_store_is_kept() -> Non
 # -- reloads, and sources that are behind ------------------------------------------------------------------------------
 
 
-def test_source_that_had_stopped_is_not_awaited_but_repaired_with_when_it_returns() -> None:
+def test_source_that_stopped_long_ago_is_not_awaited_but_repaired_with_when_it_returns() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         await cluster.start_node()
         (source,), new = await start_filled(cluster, 1), Store({}, HOUR)
         await cluster.stop(source.member)
+        await asyncio.sleep(20)
         await add_worker(cluster, new)
         await cluster.wait_until(new.is_ready, timeout_seconds=5)
         await cluster.restart(source.member, wait=False)
@@ -397,63 +291,14 @@ def test_new_store_waits_for_a_source_that_restarts(name: str | None, ending: st
     async def _(cluster: MemoryCluster) -> None:
         source, new = SlowStore(ROWS, HOUR, name=name), Store({}, HOUR)
         source.scan_seconds = 30
-        for store in source, new:
-            await add_worker(cluster, store)
+        await cluster.start_node(setup=source.attach)
+        await add_worker(cluster, new)
         await asyncio.sleep(20)
         await getattr(cluster, ending)(source.member)
         await asyncio.sleep(5)
         await cluster.restart(source.member, wait=False)
         await cluster.wait_until(new.is_ready, timeout_seconds=120)
         assert new.rows == ROWS
-
-
-@pytest.mark.parametrize("name", [None, "db"])
-def test_store_counts_as_empty_across_restarts_until_it_is_filled(name: str | None) -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        (a,), new = await start_filled(cluster, 1), Store({}, HOUR, name=name)
-        a.scan = fail
-        await add_worker(cluster, new)
-        await a.replicator.deliver([("key", 1, "v")])
-        for was_filled in False, True:
-            a.scan = fail
-            await cluster.stop(new.member)
-            await cluster.restart(new.member, wait=False)
-            await asyncio.sleep(5)
-            assert new.is_ready() == was_filled
-            a.scan = a.list_rows
-            await cluster.wait_until(new.is_ready)
-
-
-def test_peer_that_is_no_source_remembers_that_a_store_was_empty() -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        await add_worker(cluster, Store({}))
-        (a,), new = await start_filled(cluster, 1), Store({}, HOUR)
-        a.scan = fail
-        await add_worker(cluster, new)
-        await a.replicator.deliver([("key", 1, "v")], stores=2)
-        await cluster.kill(a.member)
-        await cluster.converged()
-        await cluster.stop(new.member)
-        await cluster.restart(new.member, wait=False)
-        await asyncio.sleep(30)
-        assert not new.is_ready()
-
-
-@pytest.mark.parametrize("mark", ["filling", "empty"])
-def test_source_that_is_catching_up_is_awaited_unless_it_is_empty(mark: str) -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        (a,), new = await start_filled(cluster, 1), Store({}, HOUR)
-        a.scan = fail
-        await add_worker(cluster, new)
-        await cluster.kill(a.member)
-        a.interval_seconds = None
-        await cluster.restart(a.member, wait=False)
-        await a.member.publish({MARK_KEY: mark})
-        await asyncio.sleep(40)
-        assert new.is_ready() == (mark == "empty")
 
 
 def test_new_store_gets_a_row_that_its_source_has_rejected() -> None:
@@ -482,3 +327,255 @@ def test_new_store_gets_an_acknowledged_row_that_its_source_has_missed(fault: st
         await add_worker(cluster, new)
         await cluster.wait_until(lambda: new.is_ready() or "key" in new.rows)
         assert "key" in new.rows
+
+
+# -- complete copies ---------------------------------------------------------------------------------------------------
+
+
+def is_filled(member: AsyncGossiper) -> bool:
+    view = member.member(member.endpoint)
+    return view is not None and view.get(MARK_KEY) == "filled"
+
+
+def is_failing(member: AsyncGossiper) -> bool:
+    return any(sample.value for sample in member.metrics.samples() if sample.name.endswith("copy_failing"))
+
+
+@pytest.mark.parametrize("fault", ["rejected", "too large", "dropped"])
+@pytest.mark.parametrize("has_conflicts", [False, True])
+def test_one_missing_version_holds_a_store_and_is_explained(
+    fault: str, has_conflicts: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        rows = number_rows(300)
+        (a,), new = await start_filled(cluster, 1, rows), Store(rows | {"secret": (1, "v")}, HOUR, name="db")
+        a.rows["secret"] = 2, bytes(600_000 if fault == "too large" else 1)
+        if has_conflicts:  # They fill the list of the rows that a repair names.
+            new.rows |= dict.fromkeys(rows, (1, "other"))
+        new.merge = fail if fault == "rejected" else len
+        workers = [await add_worker(cluster, new) for _ in range(2)]
+        await asyncio.sleep(20)
+        culprit = a.member.endpoint if fault == "too large" else "db"
+        for worker in workers:
+            reason = worker.not_ready_reason()
+            assert all(word in reason for word in (culprit, fault, " 1 row;", "log")), reason
+            assert not any(word in reason for word in ("secret", "outage", "stop", "serve_stale")), reason
+            assert is_failing(worker)
+        assert has_conflicts or "secret" in caplog.text
+        a.rows["secret"], new.merge = (3, "v"), new.store_rows
+        await cluster.wait_until(lambda: all(map(is_filled, workers)))
+        assert (new.rows["secret"], any(map(is_failing, workers))) == ((3, "v"), False)
+
+
+@pytest.mark.parametrize("fault", ["source", "source hangs", "local", "second local scan", "slow merge", "hung merge"])
+def test_only_a_source_whose_scan_fails_should_be_stopped(fault: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), SlowStore(OWN_ROWS, HOUR)
+        if fault == "source hangs":
+            a.scan_seconds = HOUR
+        elif fault == "second local scan":
+            new.scan = lambda: fail() if new.received else []
+        elif "merge" in fault:
+            new.merge, new.merge_seconds = fail, 11 if fault == "slow merge" else HOUR
+        else:
+            (a if fault == "source" else new).scan = fail
+        await add_worker(cluster, new)
+        await cluster.wait_until(lambda: is_failing(new.member), timeout_seconds=130)
+        await asyncio.sleep(1)
+        reason, is_source = new.member.not_ready_reason(), "source" in fault
+        assert (a if is_source else new).member.endpoint in reason
+        assert ("merge()" if "merge" in fault else "scan()") in reason
+        assert ("stop" in reason, "gives up" in reason, "outage" in reason) == (is_source, is_source, False)
+
+
+@pytest.mark.parametrize("habit", ["source rejects", "source is read-only", "own large row", "new column", "trigger"])
+def test_store_that_lacks_no_version_is_filled(habit: str, caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), Store(OWN_ROWS, HOUR)
+        if habit.startswith("source"):
+            a.merge, a.merge_seconds = fail, 6 if "read-only" in habit else 0
+            new.rows |= dict.fromkeys(range(20), (1, "v"))
+        elif habit == "own large row":
+            new.rows["large"] = 1, bytes(600_000)
+        else:
+            step, suffix = (1, "") if habit == "trigger" else (0, ",default")
+            new.merge = lambda rows: new.store_rows((key, version + step, text + suffix) for key, version, text in rows)
+        await add_worker(cluster, new)
+        await cluster.wait_until(new.is_ready, timeout_seconds=30)
+        assert new.rows.keys() > ROWS.keys()
+        assert ("cannot copy" in caplog.text) == ("read-only" in habit)
+
+
+def test_workers_merge_pushes_before_the_first_scan() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), SlowStore({}, HOUR, name="db")
+        new.scan_seconds = 60
+        await add_worker(cluster, new)
+        await a.replicator.deliver([("key", 1, "v")])
+
+
+def test_dead_stores_do_not_count_toward_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (_, dead), new = await start_filled(cluster, 2), Store({}, HOUR)
+        monkeypatch.setattr("antientropy.repair.membership.REPLICAS_MAX", 2)
+        await cluster.kill(dead.member)
+        await cluster.converged()
+        await cluster.start_node(setup=new.attach)
+        assert (new.rows, list((await new.repair(RepairState.PARTIAL)).skipped)) == (ROWS, [dead.member.endpoint])
+
+
+# -- no store is filled ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("ending", "ago_seconds", "wait_seconds"), [("kill", 0, 120), ("kill", 100, 20), ("stop", 0, 15), ("stop", 8, 7)]
+)
+def test_wait_joined_outlasts_the_wait_for_a_store_that_has_ended(
+    ending: str, ago_seconds: int, wait_seconds: int
+) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await cluster.start_node()
+        (a,), new = await start_filled(cluster, 1), Store(OWN_ROWS, HOUR, name="db")
+        clock = asyncio.get_running_loop().time
+        await asyncio.sleep(50)
+        await getattr(cluster, ending)(a.member)
+        await cluster.converged()
+        await asyncio.sleep(ago_seconds)
+        started_at = clock()
+        workers = await asyncio.gather(*(add_worker(cluster, new) for _ in range(2)))
+        assert clock() - started_at < 10.5
+        await asyncio.gather(*(worker.wait_joined() for worker in workers))
+        assert wait_seconds - 1 <= clock() - started_at <= wait_seconds + 4
+
+
+@pytest.mark.parametrize(("ending", "wait_seconds"), [("kill", 120), ("stop", 15)])
+@pytest.mark.parametrize("mark", ["filling", "empty"])
+def test_filled_store_that_has_restarted_is_awaited_from_its_latest_end(
+    mark: str, ending: str, wait_seconds: int
+) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), new = await start_filled(cluster, 1), Store({}, HOUR)
+        a.scan = fail
+        await add_worker(cluster, new)
+        await cluster.kill(a.member)
+        await cluster.restart(a.member, wait=False)
+        await a.member.publish({MARK_KEY: mark})
+        await asyncio.sleep(200)
+        await getattr(cluster, ending)(a.member)
+        await asyncio.sleep(wait_seconds - 1)
+        assert not new.is_ready()
+        await cluster.wait_until(new.is_ready, timeout_seconds=10)
+
+
+def test_store_is_awaited_although_another_member_has_taken_its_endpoint() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        source, new = Store(ROWS, HOUR, name="db"), Store({}, HOUR)
+        await cluster.start_node(setup=source.attach)
+        source.scan = fail
+        await add_worker(cluster, new)
+        await cluster.stop(source.member)
+        await cluster.start_node(source.member.endpoint)
+        await asyncio.sleep(10)
+        assert "store db" in new.member.not_ready_reason()
+        await cluster.wait_until(new.is_ready, timeout_seconds=125)
+
+
+def test_cold_start_needs_the_rows_of_all_stores_and_is_held_by_a_broken_one() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        broken, *stores = [Store({number: (1, "v")}, HOUR) for number in range(4)]
+        broken.scan = fail
+        await asyncio.gather(*(add_worker(cluster, store) for store in (broken, *stores)))
+        await asyncio.sleep(200)
+        assert all(broken.member.endpoint in store.member.not_ready_reason() for store in stores)
+        await cluster.stop(broken.member)
+        await cluster.wait_until(lambda: all(store.is_ready() for store in stores), timeout_seconds=5)
+        assert all(store.rows.keys() == {1, 2, 3} for store in stores)
+
+
+def test_only_the_oldest_store_of_a_cold_start_copies_from_all() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores = [Store(ROWS, HOUR) for _ in range(4)]
+        await asyncio.gather(*(cluster.start_node(setup=store.attach) for store in stores))
+        assert count_scans(stores) == 4 + 3 * 2
+
+
+@pytest.mark.parametrize("seed_count", [1, 2])
+def test_seeds_that_restart_empty_wait_until_the_others_have_found_them(seed_count: int) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        *seeds, _ = stores = [Store(ROWS, HOUR) for _ in range(seed_count + 1)]
+        endpoints = tuple(f"127.0.0.{number}:7000" for number in range(2, 5))
+        for store, endpoint in zip(stores, endpoints, strict=False):
+            await cluster.start_node(endpoint, setup=store.attach, seeds=endpoints[:seed_count], data_dir=None)
+        for seed in seeds:
+            await cluster.stop(seed.member)
+            seed.rows.clear()
+        cluster.network.hang(endpoints[seed_count])
+        asyncio.get_running_loop().call_later(1.5, cluster.network.resume, endpoints[seed_count])
+        await asyncio.gather(*(cluster.restart(seed.member) for seed in seeds))
+        assert all(seed.rows == ROWS for seed in seeds)
+
+
+def test_first_process_on_a_laptop_is_ready_immediately() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        async with asyncio.timeout(0.1):
+            await cluster.start_node("127.0.0.1:7000", setup=Store({}, HOUR).attach)
+
+
+# -- serve_stale -------------------------------------------------------------------------------------------------------
+
+
+def create_stale_store() -> Store:
+    store = Store(OWN_ROWS, HOUR, name="db")
+    store.replicator_type = partial(AsyncReplicator, serve_stale=True)
+    return store
+
+
+@pytest.mark.parametrize("worker_count", [1, 3])
+def test_stale_store_is_ready_after_three_sources_and_filled_later(
+    worker_count: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        sources, old = await start_filled(cluster, 4), create_stale_store()
+        for source in sources:
+            source.scan = fail
+        workers = await asyncio.gather(*(cluster.start_node(setup=old.attach) for _ in range(worker_count)))
+        await asyncio.sleep(15)
+        assert (sum(bool(source.scanned_at) for source in sources), "may be behind" in caplog.text) == (3, True)
+        assert not any(is_filled(worker) or worker.not_ready_reason() for worker in workers)
+        for source in sources:
+            source.scan = source.list_rows
+        await cluster.wait_until(lambda: all(map(is_filled, workers)), timeout_seconds=30)
+        assert old.rows == ROWS | OWN_ROWS
+
+
+def test_stale_store_does_not_wait_but_is_no_source_for_a_new_one() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await cluster.start_node()
+        (a,), old, new = await start_filled(cluster, 1), create_stale_store(), Store({}, HOUR)
+        await cluster.kill(a.member)
+        await cluster.converged()
+        async with asyncio.timeout(2):
+            await cluster.start_node(setup=old.attach)
+        await add_worker(cluster, new)
+        await asyncio.sleep(60)
+        assert (new.rows, new.is_ready()) == (OWN_ROWS, False)  # Only the stale store can have started that repair.
+
+
+def test_serve_stale_must_be_a_bool() -> None:
+    text: Any = "false"
+    with pytest.raises(TypeError, match="serve_stale"):
+        AsyncReplicator(AsyncGossiper("toy"), "kv", list, len, serve_stale=text)

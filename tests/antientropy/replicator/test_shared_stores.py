@@ -7,7 +7,17 @@ from itertools import count, cycle
 from typing import Any
 
 import pytest
-from replicated_dicts import HOUR, Store, count_scans, fail, in_cluster, list_workers, number_rows, start_settled
+from replicated_dicts import (
+    HOUR,
+    Store,
+    count_scans,
+    fail,
+    in_cluster,
+    list_workers,
+    number_rows,
+    sort_sources,
+    start_settled,
+)
 
 from antientropy import RepairState
 from gossiper.testing import MemoryCluster
@@ -172,10 +182,10 @@ def test_workers_of_a_broken_store_do_not_keep_the_other_stores_from_repairing()
         await cluster.wait_until(lambda: b.rows == c.rows, timeout_seconds=60)
 
 
-def test_first_repair_continues_with_another_worker_of_its_peer() -> None:
+def test_first_repair_continues_with_another_worker_of_its_peer(caplog: pytest.LogCaptureFixture) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        (a, b), new = await start_settled(cluster, 2, workers=2), Store({}, HOUR)
+        (a, _), new = sort_sources(cluster, await start_settled(cluster, 2, workers=2)), Store({}, HOUR)
         a.rows = number_rows(1)
 
         def stop_and_scan() -> list[Any]:
@@ -185,4 +195,4 @@ def test_first_repair_continues_with_another_worker_of_its_peer() -> None:
 
         a.scan = stop_and_scan
         await cluster.start_node(setup=new.attach)
-        assert (new.rows, b.scanned_at) == (a.rows, [])
+        assert (new.rows, "cannot copy" in caplog.text) == (a.rows, False)

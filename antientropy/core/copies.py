@@ -1,0 +1,89 @@
+"""Decides whether a repair has copied all rows of its peers into the coordinator's own store.
+
+Such a *copy* is complete if the store then has every key of each source's scan, with that version or a later one. The
+state of the repair does not show that. These rules hold:
+
+1. One row that the store rejects, or that a source cannot send, makes the copy incomplete. A rollout would lose it.
+2. Another value with the same version does not, and neither does a row that a source rejects. A default row with a
+   random salt would otherwise hold every new store.
+3. A second scan must show the merged rows, because ``merge`` may not have kept them. A few may have expired.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from typing import Final
+
+#: The number of rows that may be absent by rule 3, if they are at most half of all. A tenth may always be absent.
+_ABSENT_ROWS_MAX: Final = 10
+
+
+@dataclass(slots=True)
+class MergeCounts:
+    """The rows of an application's store, from one scan to the next."""
+
+    stored: int = 0
+    """The rows that were scanned, or that ``merge`` has accepted."""
+    rejected: int = 0
+    """The rows for which ``merge`` has raised an exception, or has not returned."""
+    outdated: int = 0
+    """The merged rows that the second scan has returned with an older version."""
+    absent: int = 0
+    """The merged rows that the second scan has not returned."""
+    is_checked: bool = True
+    """False from a merge until a second scan has reached its end."""
+
+
+@dataclass(slots=True)
+class CopyReport:
+    """The outcome of a repair of all tokens for the coordinator's own store. The sets contain endpoints."""
+
+    merges: MergeCounts = field(default_factory=MergeCounts)
+    compared: set[str] = field(default_factory=set)
+    """The peers with which all rows were compared after the last one had been streamed."""
+    lacking_count: int = 0
+    """The number of rows of which one of those peers still had a later version."""
+    oversized: set[str] = field(default_factory=set)
+    """The peers that could not send a row."""
+    unreadable: set[str] = field(default_factory=set)
+    """The replicas whose function ``scan`` has failed or hung."""
+
+
+def find_fault(report: CopyReport, local: str, sources: Collection[str], get_store: Callable[[str], str]) -> str:
+    """Return why a copy is incomplete and what to do, or an empty string if it is complete.
+
+    The text becomes public, so it contains no key and no message of an exception.
+
+    Args:
+        report: The outcome of the repair.
+        local: The name of the coordinator's store.
+        sources: The names of the stores whose rows it needs.
+        get_store: A function that returns the name of the store of an endpoint.
+    """
+    merges, unreadable = report.merges, set(map(get_store, report.unreadable))
+    missed = set(sources).difference(map(get_store, report.compared))
+    if merges.rejected:
+        count = f"{'at least ' if missed else ''}{_format_rows(merges.rejected)}"
+        return f"merge() of this store, {local}, has rejected {count}; correct merge(), its database or the rows"
+    if local in unreadable:
+        return f"scan() of this store, {local}, fails; correct scan() or its database"
+    if broken := missed & unreadable:
+        return (
+            f"scan() of the store {min(broken)} fails; correct scan() or its database, or stop that store, "
+            "which gives up the rows that only it has"
+        )
+    if report.lacking_count and report.oversized:
+        source, count = min(map(get_store, report.oversized)), _format_rows(report.lacking_count)
+        return f"the store {source} cannot send {count}; shorten each key or value that is too large"
+    if missed or report.lacking_count or not merges.is_checked:
+        return f"the copy from the store {min(missed or sources)} did not finish, and will be repeated"
+    absent_max = max(merges.stored // 10, min(_ABSENT_ROWS_MAX, merges.stored // 2))
+    if merges.outdated or merges.absent > absent_max:
+        count = _format_rows(merges.outdated + merges.absent)
+        return f"merge() of this store, {local}, has dropped {count}; it must commit each row, and scan() return it"
+    return ""
+
+
+def _format_rows(count: int) -> str:
+    return "1 row" if count == 1 else f"{count:,} rows"
