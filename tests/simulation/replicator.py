@@ -1,20 +1,23 @@
 """The simulation of a replicator: durable and volatile stores, whose workers write, fail and are replaced.
 
-Consecutive seeds run a rollout without other faults, one fault in a quiet cluster, and twice a mix of all faults. A
-single fault needs its own seeds, because in a mix, the repair that one fault causes conceals a missing one. Every
-eighth seed starts several stores together instead, with scans of up to five minutes.
+Eight consecutive seeds run a healthy rollout, one that is held, a rolling restart with a single seed, a scale-up with
+scans of up to five minutes, and twice each one fault in a quiet cluster and a mix of all faults. A single fault needs
+its own seeds, because in a mix, the repair that one fault causes conceals a missing one. Depending on the seed, stores
+start with a default row, rows expire, and some durable stores have ``serve_stale``.
 
 The oracle reads the stores directly. These are its invariants:
 
 ==================  ================================================================================================
 ``invented_row``    ``merge`` gets only rows that somebody has written.
 ``false_receipt``   When ``deliver`` returns, that many other stores have the rows.
-``ready_too_soon``  A new store is not ready without the old rows, while a store that has them is running.
+``ready_too_soon``  A new store is not filled, nor ready without ``serve_stale``, unless it has every unexpired row that
+                    all filled stores had at its start. This holds while one of those has kept its rows, and is
+                    reachable or has only just ended.
 ``lost_write``      A rollout that waits for readiness loses no write.
 ``blocked_repair``  Concurrent repairs of healthy stores complete, however long their scans take.
-``no_convergence``  Five minutes after the faults, plus any backoff, all workers are ready, and every store has the
-                    newest version that any has. Exempt are rejected and conflicting rows, and the writes of a worker
-                    that ended while it was cut off. Slow scans extend this time.
+``no_convergence``  Five minutes after the faults, plus any backoff, every store that accepts all rows is filled and
+                    ready, and has the newest version that any has. Exempt are expiring and conflicting rows, and the
+                    writes of a worker that ended while it was cut off. Slow scans extend this time.
 ==================  ================================================================================================
 """
 
@@ -22,6 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -49,6 +53,19 @@ _REPAIR_INTERVAL_SECONDS: Final = 3600.0
 #: The time after which the repairs of the start are over.
 _QUIET_SECONDS: Final = 45.0
 _STORES_MAX: Final = 4
+_CLOCK_OFFSET_SECONDS_MAX: Final = 40
+#: How long a new store must wait for a filled one, by how that has ended.
+_WAIT_SECONDS: Final = {"stop": 15.0, "crash": 120.0}
+#: The time in which gossip shows a start or a mark to all members.
+_SPREAD_SECONDS: Final = 3.0
+
+
+def _get_time() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def _has_expired(row: Row, offset_seconds: float) -> bool:
+    return row[0].startswith("expiring") and float(row[2] or 0) <= _get_time() + offset_seconds
 
 
 @dataclass(eq=False)
@@ -61,9 +78,24 @@ class Store:
     rows: dict[str, Row] = field(default_factory=dict)
     call_seconds: float = 0.0
     failing_functions: tuple[str, ...] = ()
-    rejects_a_row: bool = False
-    witnesses: list[Worker] = field(default_factory=list)
-    """The workers that were ready when this store started empty, as long as it must be able to copy from them."""
+    rejected_prefixes: tuple[str, ...] = ()
+    serve_stale: bool = False
+    required: dict[str, int] = field(default_factory=dict)
+    """The version of each key without which this store must not be filled."""
+    witnesses: list[Store] = field(default_factory=list)
+    """The stores that had those rows at the start of this one, as long as it must be able to copy from them."""
+    filled_until: float = -math.inf
+    """The last time at which the mark of a worker showed that this store is filled."""
+    ended_at: float = -math.inf
+    wait_seconds: float = 0.0
+    """The wait that the end of its last worker, at ``ended_at``, requires of a new store."""
+
+    def rejects(self, row: Row) -> bool:
+        return row[0].startswith(self.rejected_prefixes)
+
+    def require_at_most(self, source: Store) -> None:
+        rows = source.rows
+        self.required = {key: min(version, rows[key][1]) for key, version in self.required.items() if key in rows}
 
     def has(self, rows: Iterable[Row]) -> bool:
         return all(key in self.rows and self.rows[key][1] >= version for key, version, _ in rows)
@@ -82,6 +114,13 @@ class Worker:
     member: AsyncGossiper
     replicator: AsyncReplicator
     writes: list[Row] = field(default_factory=list)
+    joined_at: float = math.inf
+    is_checked: bool = False
+
+    @property
+    def is_filled(self) -> bool:
+        view = self.member.member(self.member.endpoint)
+        return view is not None and view.get(build_gossip_key("FILLED_", "kv")) == "filled"
 
     @property
     def is_ready(self) -> bool:
@@ -105,6 +144,10 @@ class ReplicatorSimulation:
         self._tasks = asyncio.TaskGroup()
         self._scan_seconds = 0.0
         """The time over which the scan of a store that has rows yields them."""
+        self._default_values = self._random.choice(["", "a", "abcdef"])
+        """The values from which each store chooses that of its default row."""
+        self._stale_share = self._random.choice([0, 0.5])
+        self._only_seed = ""
 
     @property
     def message_count(self) -> int:
@@ -114,17 +157,29 @@ class ReplicatorSimulation:
     async def run(self, seconds: float) -> None:
         """Run the scenario of the seed. A mix of faults lasts for ``seconds``."""
         mix = partial(self._inject_faults, seconds)
-        scenarios: list[Callable[[], Awaitable[None]]] = [self._roll_out, self._inject_one_fault, mix, mix] * 2
-        scenarios[-1] = self._scale_up_with_slow_scans
+        scenarios: list[Callable[[], Awaitable[None]]] = [
+            *(self._roll_out, self._inject_one_fault, mix, self._hold_rollout),
+            *(self._restart_with_one_seed, self._inject_one_fault, mix, self._scale_up_with_slow_scans),
+        ]
+        scenario, expiring_count = scenarios[self._seed % len(scenarios)], self._random.choice([0, 8])
+        if scenario == self._scale_up_with_slow_scans:  # Its repairs must complete.
+            self._default_values, expiring_count = self._default_values[:1], 0
+        elif scenario == self._restart_with_one_seed:
+            self._only_seed = "127.0.0.2:7000"  # On 127.0.0.1, it would pass for the first process on a laptop.
+        ends = [_get_time() + self._random.uniform(0, 200) for _ in range(expiring_count)]
+        expiring_rows: list[Row] = [(f"expiring {end}", 1, str(end)) for end in ends]
+        self._written.update(expiring_rows)
+        self._exempt.update(expiring_rows)
         latency_seconds = self._random.choice([0.001, 0.02, 0.1])
         self._cluster.network.faults = lambda _: Fault(FaultKind.DELAY, latency_seconds * self._random.random() ** 3)
         try:
             async with self._cluster, self._tasks:
                 for _ in range(self._random.randint(2, 3)):
-                    await self._add_store(_OLD_ROWS)
+                    await self._add_store(_OLD_ROWS + expiring_rows)
                 await self._converge()
-                await scenarios[self._seed % len(scenarios)]()
+                await scenario()
         except* Violation as group:
+            await asyncio.sleep(_QUIET_SECONDS)  # A member whose start or stop was interrupted must close its files.
             raise group.exceptions[0] from None
 
     def _record(self, action: str, detail: object = "") -> None:
@@ -135,6 +190,7 @@ class ReplicatorSimulation:
 
     async def _roll_out(self) -> None:
         """Replace every store twice. An old one may stop at any moment at which another store is ready."""
+        self._stale_share = 0  # The rollout deletes the databases.
         writer = self._tasks.create_task(self._keep_writing(0.05))
         for _ in range(2):
             for old in self._list_stores():
@@ -147,11 +203,48 @@ class ReplicatorSimulation:
                 await start
         writer.cancel()
         await self._converge()
-        if lost := sorted(row for row in self._written if not self._workers[0].store.has([row])):
+        self._check_kept(self._written - self._exempt)
+
+    def _check_kept(self, rows: Iterable[Row]) -> None:
+        if lost := sorted(row for row in rows if not self._workers[0].store.has([row])):
             raise Violation("lost_write", f"no store has {lost}")
 
     def _has_other_ready_store(self, store: Store) -> bool:
         return any(worker.is_ready for worker in self._workers if worker.store is not store)
+
+    async def _hold_rollout(self) -> None:
+        """Deploy a version that rejects rows, and restart the old stores meanwhile. Their disks outlive a restart."""
+        random, self._stale_share = self._random, 0
+        old_stores, writer = self._list_stores(), self._tasks.create_task(self._keep_writing(2))
+        await self._add_rejecting_store()
+        await asyncio.sleep(random.choice([0, 5, 130]))
+        for store in old_stores:
+            store.is_durable = True
+        for _ in range(random.randint(1, 3)):
+            ending = random.choice(["stop", "crash"])
+            seconds = random.choice([0, 0.1, 0.6]) * _WAIT_SECONDS[ending]
+            restarts = [self._tasks.create_task(self._restart(store, ending, seconds)) for store in old_stores]
+            if len(self._list_stores()) < _STORES_MAX and random.random() < 0.4:
+                await asyncio.sleep(seconds * random.random())
+                await self._add_store()
+            await asyncio.gather(*restarts)
+            await asyncio.sleep(random.choice([0, 4, 30]))
+        writer.cancel()
+        await self._converge()
+        for store in self.machines:
+            store.rejected_prefixes = ()
+        await self._converge()
+
+    async def _restart_with_one_seed(self) -> None:
+        """Restart each store without its rows, and wait only for its readiness."""
+        writer = self._tasks.create_task(self._keep_writing(0.5))
+        for store in self._list_stores():
+            store.is_durable = False
+            await self._restart(store, self._random.choice(["stop", "crash"]), self._random.choice([0, 1, 20]))
+            await self._wait_until(lambda: all(worker.is_ready for worker in self._workers), _SETTLE_SECONDS, 0.05)
+        writer.cancel()
+        await self._converge()
+        self._check_kept(_OLD_ROWS)
 
     async def _inject_one_fault(self) -> None:
         await asyncio.sleep(_QUIET_SECONDS)
@@ -205,10 +298,35 @@ class ReplicatorSimulation:
 
     def _check_readiness(self) -> None:
         for worker in self._workers:
-            if not worker.store.has(_OLD_ROWS) and worker.is_ready:
-                if any(witness in self._workers for witness in worker.store.witnesses):
-                    raise Violation("ready_too_soon", f"{worker.member.endpoint} has {sorted(worker.store.rows)}")
-                self._dismiss_witnesses()  # The others may now copy from this store.
+            if worker.member.has_joined:
+                worker.joined_at = min(worker.joined_at, _get_time())
+            if not worker.is_checked and (worker.is_filled or (worker.is_ready and not worker.store.serve_stale)):
+                worker.is_checked = True
+                self._check_required_rows(worker)
+                for store in self.machines:  # They may now copy from this store.
+                    store.require_at_most(worker.store)
+            if worker.is_checked:
+                worker.store.filled_until = _get_time()
+
+    def _check_required_rows(self, worker: Worker) -> None:
+        store = worker.store
+        for witness in filter(partial(self._must_wait_for, worker), store.witnesses):
+            keys = [key for key, version in store.required.items() if not store.has([(key, version, None)])]
+            if missing := [key for key in keys if not _has_expired(witness.rows[key], _CLOCK_OFFSET_SECONDS_MAX)]:
+                raise Violation("ready_too_soon", f"{worker.member.endpoint} lacks {missing}")
+
+    def _must_wait_for(self, worker: Worker, witness: Store) -> bool:
+        workers, now = self._list_workers(witness), _get_time()
+        if any(other.is_checked or other.joined_at + _SPREAD_SECONDS < now for other in workers):
+            return True
+        seconds = witness.wait_seconds if witness.is_durable else 0
+        if witness.filled_until < worker.joined_at + _SPREAD_SECONDS:
+            # The worker may know of this store only through older members, and of its end only by their clocks.
+            has_informant = any(other.joined_at + _SPREAD_SECONDS < witness.ended_at for other in self._workers)
+            if witness.filled_until < witness.ended_at or not has_informant:
+                return False
+            seconds -= worker.store.clock_offset_seconds - min(store.clock_offset_seconds for store in self.machines)
+        return now < witness.ended_at + seconds
 
     def _dismiss_witnesses(self) -> None:
         for store in self.machines:
@@ -216,9 +334,11 @@ class ReplicatorSimulation:
 
     def _list_problems(self) -> list[str]:
         rows = {row for store in self._list_stores() for row in store.rows.values()} - self._exempt
-        problems = [worker.member.not_ready_reason() for worker in self._workers if not worker.is_ready]
+        problems = []
         for worker in self._workers:
-            missing = sorted(row for row in rows if not worker.store.has([row]))
+            if not worker.store.rejected_prefixes and not (worker.is_ready and worker.is_filled):
+                problems.append(f"{worker.member.endpoint} is not filled: {worker.member.not_ready_reason()}")
+            missing = sorted(row for row in rows if not worker.store.has([row]) and not worker.store.rejects(row))
             if missing:
                 problems.append(f"{worker.member.endpoint} lacks {missing}")
         return problems
@@ -247,8 +367,12 @@ class ReplicatorSimulation:
     # --- the application ---
 
     async def _scan(self, store: Store) -> AsyncIterator[Row]:
+        try:
+            self._check_readiness()  # A source must be checked before the store that copies from it.
+        except Violation as violation:
+            self._tasks.create_task(self._report(violation))
         await asyncio.sleep(store.call_seconds / 2)
-        rows = list(store.rows.values())
+        rows = [row for row in store.rows.values() if not _has_expired(row, store.clock_offset_seconds)]
         await asyncio.sleep(store.call_seconds / 2)
         if "scan" in store.failing_functions:
             raise ConnectionError
@@ -261,7 +385,7 @@ class ReplicatorSimulation:
         if invented := set(rows) - self._written:  # The replicator would catch an exception from this task.
             self._tasks.create_task(self._report(Violation("invented_row", str(invented))))
         await asyncio.sleep(store.call_seconds)
-        if "merge" in store.failing_functions or (store.rejects_a_row and any(row[0] == _REJECTED_KEY for row in rows)):
+        if "merge" in store.failing_functions or any(map(store.rejects, rows)):
             raise ConnectionError
         store.save(rows)
 
@@ -305,21 +429,31 @@ class ReplicatorSimulation:
         return self._random.choice(self._workers)
 
     def _create_store(self, name: str | None, *, is_durable: bool) -> Store:
-        store = Store(
-            name, is_durable, self._random.choice([0, 0, -40, 3, 40]), call_seconds=self._random.random() / 50
-        )
-        if not any(map(self._is_cut_off, self._workers)):
-            store.witnesses = [worker for worker in self._workers if worker.is_ready]
-        self.machines.append(store)
+        random = self._random
+        offset_seconds = random.choice([0, 0, -_CLOCK_OFFSET_SECONDS_MAX, 3, _CLOCK_OFFSET_SECONDS_MAX])
+        store = Store(name, is_durable, offset_seconds, call_seconds=random.random() / 50)
+        store.serve_stale = is_durable and random.random() < self._stale_share
+        if self._default_values:
+            self._written.add(row := ("default", 1, random.choice(self._default_values)))
+            store.save([row])
         self._check_readiness()
+        awaited = [old for old in self.machines if old.is_durable and _get_time() < old.ended_at + old.wait_seconds]
+        witnesses = [old for old in self._list_stores() + awaited if old.filled_until > 0]
+        if witnesses and not any(map(self._is_cut_off, self._workers)):
+            store.witnesses, store.required = witnesses, {key: row[1] for key, row in witnesses[0].rows.items()}
+            for witness in witnesses:
+                store.require_at_most(witness)
+        self.machines.append(store)
         return store
 
-    async def _add_store(self, rows: Iterable[Row] = ()) -> None:
+    async def _add_store(self, rows: Iterable[Row] = (), rejected_prefixes: tuple[str, ...] = ()) -> None:
         worker_count = self._random.choice([1, 1, 2, 2, 3])
         name = f"db{len(self.machines)}" if worker_count > 1 else None
+        endpoints = ["" if self.machines else self._only_seed] + [""] * (worker_count - 1)
         store = self._create_store(name, is_durable=self._random.random() < 0.5)
         store.save(rows)
-        await asyncio.gather(*(self._start(store) for _ in range(worker_count)))
+        store.rejected_prefixes = rejected_prefixes
+        await asyncio.gather(*(self._start(store, endpoint) for endpoint in endpoints))
 
     async def _start(self, store: Store, endpoint: str = "") -> None:
         endpoint = endpoint or f"127.0.0.1:{7000 + next(self._numbers)}"
@@ -328,11 +462,14 @@ class ReplicatorSimulation:
 
         def attach(member: AsyncGossiper) -> None:
             scan, merge = partial(self._scan, store), partial(self._merge, store)
-            created.append(Worker(store, member, AsyncReplicator(member, "kv", scan, merge, store=store.name)))
+            replicator = AsyncReplicator(member, "kv", scan, merge, store=store.name, serve_stale=store.serve_stale)
+            created.append(Worker(store, member, replicator))
 
         # As with DNS, the seeds are the members that are running. Only if there is none may a new cluster be founded.
         joined = [worker.member.endpoint for worker in self._workers if worker.member.has_joined]
         seeds = {"seeds": tuple(joined or [endpoint])} if self._workers else {}
+        if self._only_seed:
+            seeds = {"seeds": (self._only_seed,)}
         clock = VirtualClock(offset_seconds=store.clock_offset_seconds).now
         await self._cluster.start_node(endpoint, setup=attach, clock=clock, wait=False, **seeds)
         self._workers += created
@@ -342,11 +479,11 @@ class ReplicatorSimulation:
 
     async def _end(self, worker: Worker, ending: str) -> None:
         self._record(ending, worker.member.endpoint)
+        self._check_readiness()
         self._workers.remove(worker)
         if self._is_cut_off(worker):
             self._exempt.update(worker.writes)
-        if not self._list_workers(worker.store):
-            worker.store.witnesses = []  # The peers may not have learned yet that it was empty.
+        worker.store.ended_at, worker.store.wait_seconds = _get_time(), _WAIT_SECONDS[ending]
         with suppress(DeliveryError):
             await (self._cluster.stop if ending == "stop" else self._cluster.kill)(worker.member)
 
@@ -361,12 +498,21 @@ class ReplicatorSimulation:
         keeps_endpoint |= store.name is None or self._is_cut_off(worker)
         await self._start(store, worker.member.endpoint if keeps_endpoint else "")
 
+    async def _restart(self, store: Store, ending: str, seconds: float) -> None:
+        """End all workers of a store, and start them again at their endpoints after ``seconds``."""
+        workers = self._list_workers(store)
+        await asyncio.gather(*(self._end(worker, ending) for worker in workers))
+        await asyncio.sleep(seconds)
+        if not store.is_durable:
+            store = self._create_store(store.name, is_durable=False)
+        await asyncio.gather(*(self._start(store, worker.member.endpoint) for worker in workers))
+
     # --- faults ---
 
     def _list_faults(self) -> list[Callable[[], Awaitable[None]]]:
         return [
             *(self._crash, self._crash_and_respawn, self._recycle, self._replace_store, self._add_store_in_outage),
-            *(self._partition, self._cut_link, self._pause),
+            *(self._partition, self._cut_link, self._pause, self._add_rejecting_store),
             *(self._break_store, self._slow_store, self._write_rejected_row, self._write_conflict),
         ]
 
@@ -394,6 +540,11 @@ class ReplicatorSimulation:
             for store in self._list_stores():
                 store.failing_functions = ("scan",)
             await self._add_store()
+
+    async def _add_rejecting_store(self) -> None:
+        if len(self._list_stores()) < _STORES_MAX:
+            self._record("version that rejects rows")
+            await self._add_store(rejected_prefixes=(self._random.choice(["old 0", "old", ""]),))
 
     def _disconnect(self, action: str, side: list[Worker], others: list[Worker]) -> None:
         self._record(action, [worker.member.endpoint for worker in side])
@@ -429,7 +580,7 @@ class ReplicatorSimulation:
 
     async def _write_rejected_row(self) -> None:
         self._record("rejected row")
-        self._choose().store.rejects_a_row = True
+        self._choose().store.rejected_prefixes += (_REJECTED_KEY,)
         self._exempt.add(row := (_REJECTED_KEY, next(self._numbers), "v"))
         self._write(self._choose(), row)
 

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import gc
+from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
 
 from antientropy.core import outbox
+from antientropy.core.copies import CopyReport, find_fault
+from antientropy.core.readiness import Filled, Situation, decide, has_tried_enough
+from antientropy.replicator import filling
 from antientropy.replicator.filling import Filler
 from antientropy.replicator.status import SharedStatus
 from gossiper import EndpointView
+from gossiper.core.lifecycle.phases import Lifecycle
 from tests.simulation.options import Options
 from tests.simulation.run import run_seed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-ROLLOUTS, SINGLE_FAULTS, MIXED_FAULTS = (range(first, 200, 4) for first in range(3))
-track_member = SharedStatus._track_member
+SINGLE_FAULTS, MIXED_FAULTS = (range(first, 200, 4) for first in (1, 2))
+ROLLOUTS, HELD_ROLLOUTS, SINGLE_SEEDS = (range(first, 200, 8) for first in (0, 3, 4))
+track_member, repair = SharedStatus._track_member, Filler._repair
 
 
 def overlook_restart(status: SharedStatus, view: EndpointView) -> None:
@@ -26,9 +33,32 @@ def overlook_restart(status: SharedStatus, view: EndpointView) -> None:
     track_member(status, view)
 
 
+def give_up(situation: Situation, now: float) -> object:
+    return Filled() if situation.attempts and has_tried_enough(situation, now) else decide(situation, now)
+
+
+def limit_time(situation: Situation, now: float) -> object:
+    has_tried_all = any(not attempt.copy.are_filled for attempt in situation.attempts)
+    return Filled() if has_tried_all and now > situation.searched_at + 120 else decide(situation, now)
+
+
+def tolerate_rows(report: CopyReport, *arguments: Any) -> str:
+    return "" if 0 < report.merges.rejected <= 10 else find_fault(report, *arguments)
+
+
+async def demand_completion(*arguments: Any, is_retry: bool) -> tuple[CopyReport, str]:
+    report, message = await repair(*arguments, is_retry=is_retry)
+    return report if "successfully" in message else CopyReport(), message
+
+
 #: The attribute to replace, the seeds to search, and the invariant that must fail.
 DEFECTS = {
-    "a new store gives up": ((Filler, "_has_prior_rows", AsyncMock(return_value=True)), MIXED_FAULTS, "ready_too_soon"),
+    "a store gives up after three sources": ((filling, "decide", give_up), MIXED_FAULTS, "ready_too_soon"),
+    "a few rows may be rejected": ((filling, "find_fault", tolerate_rows), HELD_ROLLOUTS, "ready_too_soon"),
+    "a failure is tolerated after two minutes": ((filling, "decide", limit_time), HELD_ROLLOUTS, "ready_too_soon"),
+    "only a completed repair counts": ((Filler, "_repair", demand_completion), ROLLOUTS, "no_convergence"),
+    "a store that has ended is not awaited": ((Filler, "_list_ended", lambda *_: []), HELD_ROLLOUTS, "ready_too_soon"),
+    "the search is not awaited": ((Lifecycle, "is_searching", False), SINGLE_SEEDS, "ready_too_soon"),
     "a receipt counts rows": (
         (outbox.Receipt, "store_count", property(lambda receipt: receipt.merged_counts.total())),
         MIXED_FAULTS,
@@ -39,7 +69,11 @@ DEFECTS = {
         SINGLE_FAULTS,
         "no_convergence",
     ),
-    "a store is ready at its start": ((Filler, "run", AsyncMock()), ROLLOUTS, "ready_too_soon"),
+    "a store is ready at its start": (
+        (Filler, "_try_to_fill", AsyncMock(return_value=True)),
+        ROLLOUTS,
+        "ready_too_soon",
+    ),
 }
 
 
@@ -59,3 +93,4 @@ def test_defect_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*replacement)
     results = (run_seed(Options(seed=seed, replicator=True)) for seed in seeds)
     assert next((result.violation.invariant for result in results if result.violation), None) == invariant
+    gc.collect()  # A file that the interrupted seed has left open must fail this test, and not a later one.
