@@ -73,6 +73,20 @@ groups:
         annotations:
           summary: "The stores of the keyspace {{ $labels.keyspace }} cannot be kept equal"
           description: "Run nodetool repair, which names the store or the rows that fail. If a crashed store will not return, run nodetool removenode."
+      - alert: StoreCannotBeFilled
+        # A restart resets the gauge, and would reset `for` too. This rule instead requires a failure now, one at least
+        # 15 minutes ago, and two in between. Six minutes outlast the longest delay of Kubernetes before a restart.
+        expr: |
+          max_over_time((
+            max by (cluster, keyspace) (antientropy_replicator_copy_failing) > 0
+            and on (cluster, keyspace) max_over_time(antientropy_replicator_copy_failing[6m] offset 3m) > 0
+            and on (cluster, keyspace) max_over_time(antientropy_replicator_copy_failing[6m] offset 9m) > 0
+            and on (cluster, keyspace) max_over_time(antientropy_replicator_copy_failing[6m] offset 15m) > 0
+          )[6m:15s])
+        labels: { severity: warning }
+        annotations:
+          summary: "A store of the keyspace {{ $labels.keyspace }} has failed to copy the rows for 15 minutes"
+          description: "Run nodetool status to find the store, and read its log. Keep the old stores running, because they may have the only copy of some rows."
   - name: sharding
     rules:
       - alert: QuorumIsLost

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
@@ -25,6 +25,8 @@ _DEPARTED_STATUSES: Final = frozenset({"LEFT", "removed"})
 _ROSTER_DIGEST_KEY: Final = "kvstore.roster"
 #: The prefix of the gossip keys by which a member serves a store of its application. A value is ``keyspace,store``.
 _REPLICA_KEY_PREFIX: Final = "REPLICA_"
+#: The prefix of the gossip keys that show whether such a store is filled. Both keys of a keyspace have the same suffix.
+_MARK_KEY_PREFIX: Final = "FILLED_"
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +154,18 @@ def list_members(view: GetClusterViewResponse, ring: DescribeRingResponse | None
     members = [member for member in members if member.host_id or member.endpoint not in unmatched_endpoints]
     members += map(_build_forgotten_member, entries.values())
     return sorted(members, key=lambda member: address_sort_key(member.endpoint))
+
+
+def list_filling_stores(members: Sequence[Member]) -> list[tuple[str, str]]:
+    """Return the keyspace and the name, or else the endpoint, of each running store that is not filled yet."""
+    marks: dict[tuple[str, str], set[str | None]] = {}
+    for member in members:
+        for key, value in member.values.items():
+            if member.alive and key.startswith(_REPLICA_KEY_PREFIX):
+                keyspace, _, name = value.partition(",")
+                mark = member.values.get(_MARK_KEY_PREFIX + key.removeprefix(_REPLICA_KEY_PREFIX))
+                marks.setdefault((keyspace, name or member.endpoint), set()).add(mark)
+    return sorted(store for store, found in marks.items() if found & {"filling", "empty"} and "filled" not in found)
 
 
 def _build_forgotten_member(entry: RingMember) -> Member:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from gossiper_tools.nodetool.errors import NodetoolError, UnreachableError
-from gossiper_tools.nodetool.members import Member, compute_ownership, list_members
+from gossiper_tools.nodetool.members import Member, compute_ownership, list_filling_stores, list_members
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
     format_bytes,
@@ -145,6 +145,10 @@ def _build_notes(view: StatusView) -> list[str]:
         for member in view.members
         if member.alive and not member.serving
     ]
+    notes += [
+        f"the store {escape_unprintable(store)} of the keyspace {escape_unprintable(keyspace)} is still filling"
+        for keyspace, store in list_filling_stores(view.members)
+    ]
     if any(member.endpoint not in view.ownership for member in view.members):
         subject = "the ownership of the other nodes" if view.ownership else "ownership"
         notes.append(f"{subject} is unknown: {view.ownership_unknown_reason}")
@@ -158,6 +162,7 @@ def _colorize(line: str, member: Member) -> str:
 
 def status_to_json(view: StatusView) -> dict[str, Any]:
     """Return the JSON output of ``status``."""
+    filling_stores = list_filling_stores(view.members)
     nodes = [
         {
             "endpoint": member.endpoint,
@@ -184,6 +189,7 @@ def status_to_json(view: StatusView) -> dict[str, Any]:
         "alive_count": view.alive_count,
         "gossip_active": view.info.gossip_active,
         **({} if view.ring is None else ring_state_to_json(view.ring)),
+        "filling_stores": [{"keyspace": keyspace, "store": store} for keyspace, store in filling_stores],
         "nodes": nodes,
     }
 

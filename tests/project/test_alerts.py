@@ -36,6 +36,9 @@ CASES = [
     ("PartitionsLackACopy", "kvstore_partitions_underreplicated", ZERO, ONE),
     ("RequestsFail", "kvstore_request_errors_total", "0+4x120", "0+6x120"),
     ("ReplicasStayApart", "antientropy_missed_pushes_total", ONE, RISING),
+    ("StoreCannotBeFilled", "antientropy_replicator_copy_failing", "0x102 1x13 0x4", "0x104 1x15"),
+    # A pod that waits five minutes for each restart.
+    ("StoreCannotBeFilled", "antientropy_replicator_copy_failing", "0x100 1 0x17 1", "0 1 stale _x3 " * 21),
     ("RepairIsLate", "antientropy_ranges_stalled", ZERO, ONE),
     ("DiskWritesFail", "kvstore_commit_failures_total", ONE, RISING),
 ]

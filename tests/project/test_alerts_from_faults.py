@@ -282,3 +282,34 @@ def test_scale_down_during_a_repair_is_silent(tmp_path: Path, count: int, leavin
         scraper.expect(during="1h")
 
     scraper.evaluate(tmp_path)
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_held_store_fires_despite_restarts_and_a_brief_failure_does_not(tmp_path: Path, workers: int) -> None:
+    scraper = Scraper()
+
+    @replicated_dicts.in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await cluster.start_node(setup=Store({"key": (1, "v")}, HOUR).attach, **SLOW_GOSSIP)
+        delayed, held = Store({}, HOUR), Store({}, HOUR, name="held")
+        delayed.merge = held.merge = fail
+        await cluster.start_node(setup=delayed.attach, wait=False, **SLOW_GOSSIP)
+        await scraper.observe(cluster.nodes, 1)
+        assert not delayed.is_ready()
+        delayed.merge = delayed.store_rows
+        await scraper.observe(cluster.nodes, 22)
+        for _ in range(workers):
+            await cluster.start_node(setup=held.attach, wait=False, **SLOW_GOSSIP)
+        for _ in range(4):
+            await scraper.observe(cluster.nodes, 2)
+            scraper.expect(during="1h")
+            await cluster.stop(replicated_dicts.list_workers(cluster, held)[0])
+            await scraper.observe(cluster.nodes, 1)
+            await cluster.start_node(setup=held.attach, wait=False, **SLOW_GOSSIP)
+        await scraper.observe(cluster.nodes, 5)
+        scraper.expect("StoreCannotBeFilled", "ReplicasStayApart")
+        held.merge = held.store_rows
+        await scraper.observe(cluster.nodes, 8)
+        scraper.expect()
+
+    scraper.evaluate(tmp_path)

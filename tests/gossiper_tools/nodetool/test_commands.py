@@ -295,6 +295,7 @@ async def test_status_json(run: Run) -> None:
         "local_endpoint": "127.0.0.1:7000",
         "alive_count": 1,
         "gossip_active": True,
+        "filling_stores": [],
     }
     assert nodes[0] == {
         "endpoint": "127.0.0.1:7000",

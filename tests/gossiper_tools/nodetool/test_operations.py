@@ -33,6 +33,7 @@ class FakeNode(UnimplementedGossipAdmin):
     seeds: tuple[str, ...] = (B, C)
     seed_errors: tuple[str, ...] = ()
     states: dict[str, str] = field(default_factory=dict)
+    metadata: dict[str, dict[str, str]] = field(default_factory=dict)
     requests: list[Any] = field(default_factory=list)
     deadlines_seconds: list[float] = field(default_factory=list)
 
@@ -56,6 +57,7 @@ class FakeNode(UnimplementedGossipAdmin):
                 liveness=pb.LIVENESS_DOWN if endpoint == C else pb.LIVENESS_ALIVE,
                 states=[
                     pb.StateView(key="STATUS", version=1, value="NORMAL"),
+                    *(pb.StateView(key=key, value=value) for key, value in self.metadata.get(endpoint, {}).items()),
                     *(
                         pb.StateView(key="HEALTH", version=1, value=value)
                         for owner, value in self.states.items()
@@ -261,6 +263,27 @@ async def test_status_lists_nodes_that_are_up_but_not_serving(run: Run) -> None:
     assert [entry["serving"] for entry in content["nodes"]] == [True, False, False]
     assert content["nodes"][1]["health_reason"] == "no space left, \x1b[2J free some"
     assert (await run(FakeNode(states={B: "not_serving"}), "status")).out.count("not serving: (no reason)") == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "marks", "status", "expected"),
+    [
+        ("", {A: "filled", B: "filling", C: "filling"}, "NORMAL", [B]),
+        ("", {A: "empty", B: "unknown"}, "NORMAL", [A]),
+        ("", {B: "filling"}, "shutdown", []),
+        ("db", {A: "filled", B: "filling"}, "NORMAL", []),
+        ("db", {A: "filling", B: "empty", C: "filled"}, "NORMAL", ["db"]),
+        ("db", {A: "filling", B: "unknown"}, "NORMAL", ["db"]),
+    ],
+)
+async def test_status_lists_running_stores_that_are_filling(
+    run: Run, name: str, marks: dict[str, str], status: str, expected: list[str]
+) -> None:
+    common = {"STATUS": status, "REPLICA_1": f"kv,{name}", "REPLICA_2": f"other,{name}", "FILLED_2": "filled"}
+    node = FakeNode(metadata={endpoint: common | {"FILLED_1": mark} for endpoint, mark in marks.items()})
+    assert re.findall(r"store (\S+) .* filling", (await run(node, "status")).out) == expected
+    content = (await run(node, "status", "--output", "json")).json
+    assert content["filling_stores"] == [{"keyspace": "kv", "store": store} for store in expected]
 
 
 async def test_info_of_a_stopped_node_that_is_not_serving(run: Run) -> None:
