@@ -9,7 +9,6 @@ import json
 import logging
 import re
 import socket
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, time, timedelta
@@ -18,6 +17,7 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
+import click
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql, sqlite
 
@@ -121,10 +121,9 @@ def encode_row(fields: dict[str, Field], record: Sequence[Any]) -> Row:
 
 
 def decode_row(fields: dict[str, Field], key: str, version: int, text: str) -> dict[str, Any]:
-    record = {field.column.name: None for field in fields.values()}
-    for name, value in (json.loads(text) | {"id": key, "updated_at": version}).items():
-        record[fields[name].column.name] = fields[name].decode(value)  # An unknown column raises.
-    return record
+    values = json.loads(text) | {"id": key, "updated_at": version}
+    decoded = {name: fields[name].decode(value) for name, value in values.items()}  # An unknown column raises.
+    return {field.column.name: decoded.get(name) for name, field in fields.items()}
 
 
 @contextmanager
@@ -136,14 +135,13 @@ def begin_transaction(engine: sa.Engine) -> Iterator[sa.Connection]:
         yield db
 
 
-def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: str) -> Replicator:  # noqa: PLR0915 - closures
+def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: str, **options: Any) -> Replicator:  # noqa: PLR0915 - closures
     """Replicate a table that has the columns `id` and `updated_at`. Call this in each worker, before `g` starts."""
     # The type is checked, because SQLite numbers an INTEGER PRIMARY KEY even without AUTOINCREMENT.
     if table.primary_key.columns.keys() != ["id"] or not isinstance(table.c.id.type, sa.Uuid | sa.String):
-        raise ValueError(
-            f"cannot replicate {table.name}: its primary key must be one UUID or text column named id, because "
-            "auto-increment gives different rows on two replicas the same key, and one of them is lost"
-        )
+        rule = "its primary key must be one UUID or text column named id"
+        reason = "auto-increment gives different rows on two replicas the same key, and one of them is lost"
+        raise ValueError(f"cannot replicate {table.name}: {rule}, because {reason}")
     if "updated_at" not in table.c or not isinstance(table.c.updated_at.type, sa.DateTime | sa.Integer):
         raise ValueError(f"cannot replicate {table.name}: it needs a timestamp column named updated_at")
     fields = {field.name: field for field in (Field(column, engine.name) for column in table.c)}
@@ -201,9 +199,8 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
         while tenure.is_active:
             started_at, is_recent = datetime.now(UTC), raw.c.updated_at > version.decode((since - EPOCH) // MICROSECOND)
             try:
-                writes = list(
-                    map(tuple, fetch(sa.select(raw.c.id, version.selection).where(is_recent), are_rows=False))
-                )
+                query = sa.select(raw.c.id, version.selection).where(is_recent)
+                writes = [tuple(record) for record in fetch(query, are_rows=False)]
                 keys = [write[0] for write in writes if write not in pushed and write not in merged]
                 for start in range(0, len(keys), PAGE_ROWS):
                     push_page(keys[start : start + PAGE_ROWS])
@@ -215,7 +212,7 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
 
     if engine.name == "sqlite":
         fetch(sa.text("PRAGMA journal_mode = WAL"), are_rows=False)  # Otherwise readers and writers block each other.
-    replicator = Replicator(g, table.name, scan, merge, store=store)
+    replicator = Replicator(g, table.name, scan, merge, store=store, **options)
     # Each database elects one of its workers to poll. A role has at most 64 bytes.
     g.run_while_leader(f"poll-{hashlib.sha256(f'{table.name} {store}'.encode()).hexdigest()[:16]}", poll)
     return replicator
@@ -231,15 +228,18 @@ def build_store_name(url: sa.URL) -> str:
     return f"{host}:{port}/{url.database}"
 
 
-def main() -> None:
-    engine = sa.create_engine(sys.argv[1], pool_pre_ping=True)
+@click.command()
+@click.argument("url")
+@click.option("--serve-stale", is_flag=True, help="Be ready even if the copy fails. Only for a durable database.")
+def main(url: str, *, serve_stale: bool) -> None:
+    engine = sa.create_engine(url, pool_pre_ping=True)
     notes.create(engine, checkfirst=True)
     table = sa.Table("notes", sa.MetaData(), autoload_with=engine)  # An existing table may differ from the above.
     g, store = Gossiper("tables"), build_store_name(engine.url)
     try:
-        replicate_table(g, engine, table, store=store)
+        replicate_table(g, engine, table, store=store, serve_stale=serve_stale)
     except ValueError as error:
-        sys.exit(str(error))
+        raise SystemExit(str(error)) from None
     g.start()
     print("serving", store, "at", g.endpoint, flush=True)
     g.run_until_signal()

@@ -1,5 +1,6 @@
 """The toy store with its rows in a file: python sqlite_store.py a.db"""
 
+import argparse
 import signal
 import socket
 import sqlite3
@@ -11,9 +12,11 @@ from pathlib import Path
 from antientropy import Replicator, next_version
 from gossiper import Gossiper
 
-if len(sys.argv) != 2:
-    sys.exit("Usage: python sqlite_store.py FILE")
-path = Path(sys.argv[1]).resolve()
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("file", type=Path)
+parser.add_argument("--serve-stale", action="store_true", help="be ready even if the copy fails (durable files only)")
+arguments = parser.parse_args()
+path = arguments.file.resolve()
 Row = tuple[str, int, str | None]  # The value None is a deletion.
 UPSERT_IF_NEWER = """INSERT INTO kv VALUES (?, ?, ?) ON CONFLICT (key)
     DO UPDATE SET version = excluded.version, value = excluded.value WHERE excluded.version > kv.version"""
@@ -55,7 +58,7 @@ with connect() as db:
     db.execute("PRAGMA journal_mode = WAL")  # Otherwise readers and writers block each other.
     db.execute("CREATE TABLE IF NOT EXISTS kv (key TEXT PRIMARY KEY, version INTEGER NOT NULL, value TEXT)")
 g = Gossiper("toy")
-replicator = Replicator(g, "kv", scan, merge, store=f"{socket.gethostname()}:{path}")
+replicator = Replicator(g, "kv", scan, merge, store=f"{socket.gethostname()}:{path}", serve_stale=arguments.serve_stale)
 
 USAGE = "Commands: put KEY VALUE, get KEY, delete KEY. Ctrl-C stops."
 signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop as after Ctrl-C.

@@ -118,16 +118,16 @@ def read_host_ids(release: Release, node: LocalNode | AppNode) -> dict[str, str]
 
 
 class AppNode(Child):
-    """A process of ``tests/support/upgraded_app.py``."""
+    """A process of ``tests/support/upgraded_app.py``, or of ``upgraded_store.py``."""
 
     def __init__(self, directory: Path, port: int, seed_ports: Sequence[int]) -> None:
         super().__init__(directory)
         self.port = str(port)
         self._endpoints = [f"127.0.0.1:{number}" for number in (port, *seed_ports)]
 
-    def start(self, release: Release) -> None:
+    def start(self, release: Release, module: str = "upgraded_app") -> None:
         self.prefix = release.prefix
-        self.spawn(["upgraded_app", str(self.directory), *self._endpoints])
+        self.spawn([module, str(self.directory), *self._endpoints])
 
     def call(self, method: str, *arguments: object) -> Any:
         with ServerProxy(f"http://127.0.0.1:{self.ready['port']}") as proxy:
@@ -225,6 +225,40 @@ def test_application_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, e
         periods = (tmp_path / "periods").read_text().split()
         assert len(periods) == len(set(periods)), "the shared job has run twice in one period"
         check_logs(nodes)
+
+
+def wait_for_workers(workers: Sequence[AppNode], count: int) -> list[AppNode]:
+    """Wait until at least ``count`` workers are ready, and return those."""
+
+    def list_ready() -> list[AppNode]:
+        return [worker for worker in workers if worker.is_ready() and worker.call("is_ready")]
+
+    wait_until(lambda: len(list_ready()) >= count, "a new store is not ready", WAIT_SECONDS_MAX)
+    return list_ready()
+
+
+def test_rollout_of_volatile_stores_keeps_all_rows(old: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
+    """Each pod replaces the only other one as soon as it is ready. Some have workers of both releases."""
+    keys, previous = {"default"}, list[AppNode]()
+    for number, releases in enumerate([[old], [NEW], [NEW, old], [old, NEW], [NEW], [old]]):
+        ports = sorted(exit_stack.enter_context(reserve_port()) for _ in releases)  # The port breaks a tie in age.
+        seed_ports = [int(worker.port) for worker in previous] or ports
+        workers = [AppNode(tmp_path / f"pod{number}" / str(port), port, seed_ports) for port in ports]
+        for worker, release in zip(workers, releases, strict=True):
+            worker.start(release, "upgraded_store")
+            exit_stack.callback(print_log, worker)
+            exit_stack.callback(worker.kill)
+        first, *_ = wait_for_workers(workers, 1)
+        assert set(first.call("list_keys")) == keys, f"pod{number}"
+        wait_for_workers(workers, len(workers))
+        for worker in previous:
+            worker.send_command("stop")
+            assert worker.wait(WAIT_SECONDS_MAX) == 0
+            assert "Traceback" not in worker.log_path.read_text()
+        written = [f"key{number}-{index}" for index in range(200)]
+        workers[0].call("write", written)
+        keys.update(written)
+        previous = workers
 
 
 # -- kvstore ---------------------------------------------------------------------------------------------------------

@@ -11,7 +11,9 @@ import logging
 import sqlite3
 import sys
 import threading
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 from xmlrpc.server import SimpleXMLRPCServer
 
 from antientropy import Replicator, SharedMap
@@ -82,10 +84,10 @@ class Application:
         return [[owner.endpoint for owner in self.member.owners(key, 2)] for key in keys]
 
 
-def main() -> None:
+def main(create_application: Callable[[Path, str, list[str]], Any]) -> None:
     logging.basicConfig(level=logging.INFO)
     directory = Path(sys.argv[1])
-    application = Application(directory, sys.argv[2], sys.argv[3:])
+    application = create_application(directory, sys.argv[2], sys.argv[3:])
     with application.member, SimpleXMLRPCServer(("127.0.0.1", 0), logRequests=False, allow_none=True) as server:
         server.register_instance(application)
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -96,4 +98,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(Application)
