@@ -29,8 +29,8 @@ TEXTS: Final = MappingProxyType(
         "of a `Replicator`, or since this member's start if there was none.",
         "antientropy_replicator_repair_failing{keyspace}": "1 if the last repair of all stores has failed or was "
         "partial, whichever member ran it, otherwise 0.",
-        "antientropy_replicator_copy_failing{keyspace}": "1 if this member's store is not filled, and its last copy "
-        "from another store has failed, otherwise 0.",
+        "antientropy_replicator_copy_failing{keyspace}": "1 if this member's store is not filled, and the member's "
+        "last copy from another store has failed, otherwise 0.",
         "antientropy_replicator_pending_rows{keyspace}": "Rows that this member has pushed, and that the store which "
         "is furthest behind has yet to merge.",
         "antientropy_throttled_bytes_total": "Bytes that passed through the repair_bytes_per_second throttle.",

@@ -55,8 +55,6 @@ _SURVEY_SECONDS: Final = 1.0
 _PROBE_INTERVALS_MAX: Final = 3
 #: The number of gossip intervals for which each store, and each worker by rule 5, goes before the next.
 _SLOT_INTERVALS: Final = 3
-#: The claim of a worker after a failed copy. Any other claim is "1".
-_FAILING_CLAIM: Final = "failing"
 #: The deadline for the reply by rule 2, without which the whole copy is repeated.
 _CONFIRM_SECONDS: Final = 10.0
 #: The bounds of the time between two checks of the peers. Most waits are over within milliseconds.
@@ -77,12 +75,11 @@ class Filler:
 
     Attributes:
         closed: Set when the readiness is no longer withheld.
-        is_failing: Whether the store is not filled, and the last copy by any of its workers has failed.
     """
 
     def __init__(self, service: ReplicatorService, keyspace: str, *, serve_stale: bool) -> None:
         self.closed: Final = asyncio.Event()
-        self.is_failing = self._is_filled = False
+        self._is_filled = False
         self._service, self._keyspace, self._serve_stale = service, keyspace, serve_stale
         self._shared = service.statuses[keyspace]
         self._member = self._shared.member
@@ -101,6 +98,11 @@ class Filler:
         self._withheld, self._wait_reason, self._progress = ExitStack(), "", 0
         self._set_activity("looking for a store with its rows")
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether the store is not filled, and this worker's last copy has failed."""
+        return not self._is_filled and bool(self._attempts and self._attempts[-1].fault)
+
     def describe(self) -> Description:
         """Return the state of the store for a peer."""
         progress = 0 if self._is_filled else self._progress
@@ -112,7 +114,7 @@ class Filler:
         while not await self._try_to_fill():
             await asyncio.sleep(poll_seconds)
             poll_seconds = min(1.2 * poll_seconds, _POLL_SECONDS_MAX)
-        self._is_filled, self.is_failing = True, False
+        self._is_filled = True
         with suppress(GossipError):  # Peers also ask a member whose mark says that it is filling.
             await self._member.publish({self._stores.mark_key: Mark.FILLED.value, self._claim_key: None})
         self.close()
@@ -150,9 +152,10 @@ class Filler:
         if self._serve_stale and any(not reply.wait_reason for reply in replies.values()):
             self.close()
         if self._elect_copier(list(filter(self._stores.is_filling, workers))):
+            with suppress(GossipError):  # Without the claim, another worker copies too.
+                await publish_changes(self._member, {self._claim_key: "1"})
             return await self._copy_until_wait()
         if self._followed and (reply := replies.get(self._followed.endpoint)):
-            self.is_failing = self._followed.get(self._claim_key) == _FAILING_CLAIM
             self._set_wait_reason(reply.wait_reason or self._wait_reason)
             self._set_progress(reply.progress)
         return False
@@ -174,7 +177,7 @@ class Filler:
     # --- gathering ---
 
     def _observe(self, replies: dict[str, Description]) -> tuple[Situation, _Members]:
-        """Return the situation, and the members from which each running store can be copied."""
+        """Update what is known. Return the situation, and the members from which each running store can be copied."""
         if not self._member.environment.is_searching():
             self._searched_at = min(self._searched_at, self._clock())
         confirmed = {(reply.generation, endpoint) for endpoint, reply in replies.items() if reply.is_filled}
@@ -195,7 +198,7 @@ class Filler:
             name=self._get_store(self._member.endpoint),
             filled=list(filled),
             unfilled=[name for name in running if name not in filled],
-            ended=self._list_ended(peers),
+            ended=self._track_ends(peers),
             attempts=tuple(self._attempts),
             searched_at=self._searched_at,
             delay_seconds=len(older) * self._slot_seconds,
@@ -204,7 +207,7 @@ class Filler:
         )
         return situation, running | filled
 
-    def _list_ended(self, peers: _Members) -> list[EndedStore]:
+    def _track_ends(self, peers: _Members) -> list[EndedStore]:
         """Record the ends of the members of the stores that were seen filled, and return the stores that have ended."""
         known, self._ended_at, ended = self._ended_at, {}, []
         for name, views in list(self._once_filled.items()):
@@ -228,11 +231,11 @@ class Filler:
         return current.generation != view.generation and current.status not in GONE_STATUSES
 
     def _estimate_end(self, view: EndpointView) -> float:
-        """Return the time of a crash or a stop from gossip, or infinity if that does not have it."""
+        """Return the time of a crash or a stop from gossip, or the current time if that does not have it."""
         # The generation is the time of the start, rounded down, and the heartbeat counts the intervals since.
         stopped_at = view.generation + 1 + view.heartbeat * view.interval_ms / 1000
-        wall_time = stopped_at if has_stopped(view) else view.convicted_at or math.inf
-        return self._clock() + wall_time - self._member.environment.wall_clock()
+        wall_time = stopped_at if has_stopped(view) else view.convicted_at
+        return self._clock() - (self._member.environment.wall_clock() - wall_time if wall_time else 0)
 
     def _get_store(self, endpoint: str) -> str:
         view = self._member.member(endpoint)
@@ -243,8 +246,6 @@ class Filler:
     async def _copy_until_wait(self) -> bool:
         """Follow the decisions. Return True if the store is filled, and False if it has to wait."""
         while True:
-            with suppress(GossipError):  # Without the claim, another worker copies too.
-                await publish_changes(self._member, {self._claim_key: _FAILING_CLAIM if self.is_failing else "1"})
             # The mark of a new store may arrive later than the stop of the store that it has replaced.
             filling = [view for views in self._stores.list_others(self._stores.is_filling).values() for view in views]
             situation, members = self._observe(await self._describe_all(filling, _SURVEY_SECONDS))
@@ -284,7 +285,6 @@ class Filler:
             logger.warning("keyspace %s: cannot copy all rows: %s. %s", self._keyspace, fault, message)
             fault += " (see the log)"
         self._attempts.append(Attempt(copy, self._clock(), fault))
-        self.is_failing = bool(fault)
 
     async def _repair(self, endpoints: tuple[str, ...], activity: str, *, is_retry: bool) -> tuple[CopyReport, str]:
         """Repair with ``endpoints``, and return the report and the last message."""

@@ -57,7 +57,7 @@ DEFECTS = {
     "a few rows may be rejected": ((filling, "find_fault", tolerate_rows), HELD_ROLLOUTS, "ready_too_soon"),
     "a failure is tolerated after two minutes": ((filling, "decide", limit_time), HELD_ROLLOUTS, "ready_too_soon"),
     "only a completed repair counts": ((Filler, "_repair", demand_completion), ROLLOUTS, "no_convergence"),
-    "a store that has ended is not awaited": ((Filler, "_list_ended", lambda *_: []), HELD_ROLLOUTS, "ready_too_soon"),
+    "a store that has ended is not awaited": ((Filler, "_track_ends", lambda *_: []), HELD_ROLLOUTS, "ready_too_soon"),
     "the search is not awaited": ((Lifecycle, "is_searching", False), SINGLE_SEEDS, "ready_too_soon"),
     "a receipt counts rows": (
         (outbox.Receipt, "store_count", property(lambda receipt: receipt.merged_counts.total())),

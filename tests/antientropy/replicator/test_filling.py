@@ -361,7 +361,7 @@ def test_one_missing_version_holds_a_store_and_is_explained(
             reason = worker.not_ready_reason()
             assert all(word in reason for word in (culprit, fault, " 1 row;", "log")), reason
             assert not any(word in reason for word in ("secret", "outage", "stop", "serve_stale")), reason
-            assert is_failing(worker)
+        assert any(map(is_failing, workers))
         assert has_conflicts or "secret" in caplog.text
         a.rows["secret"], new.merge = (3, "v"), new.store_rows
         await cluster.wait_until(lambda: all(map(is_filled, workers)))
