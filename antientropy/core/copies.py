@@ -65,7 +65,7 @@ def find_fault(report: CopyReport, local: str, sources: Collection[str], get_sto
     missed = set(sources).difference(map(get_store, report.compared))
     if merges.rejected:
         count = f"{'at least ' if missed else ''}{_format_rows(merges.rejected)}"
-        return f"merge() of this store, {local}, has rejected {count}; correct merge(), its database or the rows"
+        return f"merge() of this store, {local}, has rejected {count}; correct it or its database, or roll back"
     if local in unreadable:
         return f"scan() of this store, {local}, fails; correct scan() or its database"
     if broken := missed & unreadable:
@@ -77,7 +77,7 @@ def find_fault(report: CopyReport, local: str, sources: Collection[str], get_sto
         source, count = min(map(get_store, report.oversized)), _format_rows(report.lacking_count)
         return f"the store {source} cannot send {count}; shorten each key or value that is too large"
     if missed or report.lacking_count or not merges.is_checked:
-        return f"the copy from the store {min(missed or sources)} did not finish, and will be repeated"
+        return f"the copy from the store {min(missed or sources)} did not finish; check that it is reachable"
     absent_max = max(merges.stored // 10, min(_ABSENT_ROWS_MAX, merges.stored // 2))
     if merges.outdated or merges.absent > absent_max:
         count = _format_rows(merges.outdated + merges.absent)

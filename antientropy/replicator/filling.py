@@ -251,8 +251,9 @@ class Filler:
             situation, members = self._observe(await self._describe_all(filling, _SURVEY_SECONDS))
             step = decide(situation, self._clock())
             if isinstance(step, Filled):
-                if situation.ended and all(attempt.fault or not attempt.copy.are_filled for attempt in self._attempts):
-                    logger.warning("keyspace %s may be behind or incomplete: no filled store is left", self._keyspace)
+                if self.is_failing or (situation.ended and not situation.filled):
+                    cause = "it could not copy from all filled stores"
+                    logger.warning("keyspace %s counts as filled, but may be behind: %s", self._keyspace, cause)
                 return True
             if self._serve_stale and not self.closed.is_set() and has_tried_enough(situation, self._clock()):
                 if self.is_failing or situation.ended:

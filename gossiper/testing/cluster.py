@@ -165,7 +165,8 @@ class ClusterBase(Generic[G]):
 
     def _choose_seeds(self, endpoint: str) -> tuple[str, ...]:
         """Return the seeds with which a node at ``endpoint`` joins the running nodes, or starts alone."""
-        first = self._seed_endpoint or endpoint
+        if not (first := self._seed_endpoint):
+            return ()
         running = [*(node.endpoint for node in self.nodes), *self._starting_endpoints]
         if first in running:
             return (first,)

@@ -165,7 +165,7 @@ class ReplicatorSimulation:
         if scenario == self._scale_up_with_slow_scans:  # Its repairs must complete.
             self._default_values, expiring_count = self._default_values[:1], 0
         elif scenario == self._restart_with_one_seed:
-            self._only_seed = "127.0.0.2:7000"  # On 127.0.0.1, it would pass for the first process on a laptop.
+            self._only_seed = self._random.choice(["127.0.0.1:7000", "127.0.0.2:7000"])
         ends = [_get_time() + self._random.uniform(0, 200) for _ in range(expiring_count)]
         expiring_rows: list[Row] = [(f"expiring {end}", 1, str(end)) for end in ends]
         self._written.update(expiring_rows)

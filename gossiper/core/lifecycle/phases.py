@@ -93,7 +93,7 @@ class Lifecycle:
         self.timer = Timer(state.table)
         self._state, self._local = state, local
         self._search_until = math.inf
-        self._found_by = math.inf
+        self._found_by = -math.inf
         """The time by which the members that are not seeds have found a seed that started with this node."""
         self._sync_until = math.inf
         """The time from which this node no longer waits for states."""
@@ -127,11 +127,12 @@ class Lifecycle:
         """Make the transition for ``progress``, if there is one."""
         self.phase = TRANSITIONS.get((self.phase, progress), self.phase)
 
-    def start(self, search_seconds: float, *, has_view: bool = False) -> None:
+    def start(self, search_seconds: float, *, has_view: bool = False, is_only_seed: bool = False) -> None:
         """Begin to take part. A node that has found no member keeps searching for ``search_seconds``."""
         self.apply(Progress.CLUSTER_FOUND if has_view else Progress.NO_CLUSTER_FOUND)
         self._search_until = self._state.now.monotonic + (self._wait(ALONE_INTERVALS) if has_view else search_seconds)
-        self._found_by = self._state.now.monotonic + min(search_seconds, self._wait(LOCAL_ALONE_INTERVALS))
+        if search_seconds or is_only_seed:  # The first process on a laptop has neither.
+            self._found_by = self._state.now.monotonic + self._wait(LOCAL_ALONE_INTERVALS)
         self.update()
 
     def record_exchange(self, *, is_complete: bool) -> None:

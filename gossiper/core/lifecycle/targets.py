@@ -56,6 +56,7 @@ class Targets:
         siblings: The other endpoints in this node's range of ports.
         caller: The last member that has called this seed in search of its cluster, if any.
         is_seed: Whether this node may start a cluster, because it is in the seed list or the list is empty.
+        is_only_seed: Whether the seeds name this node and no other, so that only its peers can make the contact.
         outcomes: The last outcome of each target that has not replied as a member.
         starting: The advertised endpoint of each target that is starting too.
         skipped: The scanned ports that accepted a connection but did not reply.
@@ -66,7 +67,7 @@ class Targets:
         self.former_peers = dict(former_peers)
         self.siblings = siblings
         self.caller: str | None = None
-        self.is_seed = False
+        self.is_seed = self.is_only_seed = False
         self.outcomes: dict[str, Outcome] = {}
         self.starting: dict[str, str] = {}
         self.skipped: dict[str, None] = {}
@@ -85,6 +86,7 @@ class Targets:
         endpoint = self._state.endpoint
         self.seeds = tuple(seed for seed in seeds if seed != endpoint and self._self_contacts[seed] < SELF_CONTACTS_MAX)
         self.is_seed |= endpoint in seeds or (is_complete and not seeds)
+        self.is_only_seed = seeds == (endpoint,)
         # A name may resolve to other pods every day, for as long as the search lasts.
         for peer in self.outcomes.keys() - {*self.seeds, *self.former_peers, *self.siblings}:
             del self.outcomes[peer]

@@ -510,11 +510,12 @@ def test_only_the_oldest_store_of_a_cold_start_copies_from_all() -> None:
 
 
 @pytest.mark.parametrize("seed_count", [1, 2])
-def test_seeds_that_restart_empty_wait_until_the_others_have_found_them(seed_count: int) -> None:
+@pytest.mark.parametrize("address", ["127.0.0.{}:7000", "127.0.0.1:700{}"])
+def test_seeds_that_restart_empty_wait_until_the_others_have_found_them(seed_count: int, address: str) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         *seeds, _ = stores = [Store(ROWS, HOUR) for _ in range(seed_count + 1)]
-        endpoints = tuple(f"127.0.0.{number}:7000" for number in range(2, 5))
+        endpoints = tuple(map(address.format, range(2, 5)))
         for store, endpoint in zip(stores, endpoints, strict=False):
             await cluster.start_node(endpoint, setup=store.attach, seeds=endpoints[:seed_count], data_dir=None)
         for seed in seeds:
