@@ -2,14 +2,14 @@
 #
 # `make test` needs only Python. `make test-slow` also installs servers and a browser: see scripts/programs.py.
 .DEFAULT_GOAL := help
-.PHONY: help cluster demo digests docs test test-slow soak mutate bench check format generate setup setup-dev clean
+.PHONY: help cluster demo digests docs test test-slow test-windows soak mutate bench check format generate setup setup-dev clean
 MAKEFLAGS += --no-print-directory
 
 PYTHON_IN_VENV := .venv/bin/python
 
 help:  ## Show this list of targets
 	@echo "Usage: make TARGET, where TARGET is one of:"
-	@sed -n 's/^\([a-z-]*\):[^#]*## /\1:/p' Makefile | while IFS=: read -r name text; do printf '  %-11s %s\n' "$$name" "$$text"; done
+	@sed -n 's/^\([a-z-]*\):[^#]*## /\1:/p' Makefile | while IFS=: read -r name text; do printf '  %-13s %s\n' "$$name" "$$text"; done
 
 demo: setup  ## Start three nodes, make one fall behind, repair it and verify that the replicas match (30 s)
 	@.venv/bin/kvstore demo $(ARGS)
@@ -34,6 +34,9 @@ test-slow:  ## Run mypy and the other tests: browser, guides, wheel, large scena
 	@echo "It starts no service. With TEST_NO_INSTALL=1, it installs none of them and skips the tests that need them."
 	@sh scripts/setup.sh dev
 	@$(PYTHON_IN_VENV) -m scripts.check --tests slow -- $(ARGS)
+
+test-windows: setup-dev  ## Run the smoke tests for Windows under Wine. Needs root on Debian, micromamba and 3 GB
+	@sh scripts/wine.sh $(ARGS)
 
 soak: setup-dev  ## Search for rare bugs in SEEDS=20000 simulated clusters (hours)
 	@$(PYTHON_IN_VENV) -m scripts.soak $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)

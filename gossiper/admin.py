@@ -11,8 +11,8 @@ from gossiper.member.admin import (
     WAIT_SECONDS_MAX,
     Application,
     GossipAdmin,
-    get_resident_memory_bytes,
 )
+from peerkit.system import get_resident_memory_bytes
 
 __all__ = [
     "DRAINED_MESSAGE",

@@ -37,6 +37,10 @@ FAST_CHECKS = {
 """The title and the command of each static check of ``make test``."""
 SLOW_CHECKS = {
     "types": [sys.executable, "-m", "mypy", "--no-error-summary"],
+    "types on Windows": [
+        *(sys.executable, "-m", "mypy", "--no-error-summary", "--platform=win32", "--cache-dir=.mypy_cache/win32"),
+        *("gossiper", "antientropy", "gossiper_tools", "peerkit", "tests/windows"),
+    ],
     "generated code": [sys.executable, "-m", "scripts.generate", "--check"],
 }
 """The static checks of ``make test-slow``. mypy needs every package that a test, an example or a script imports."""

@@ -22,7 +22,7 @@ find_python() {
     if [ -n "${PYTHON:-}" ]; then
         set -- "$PYTHON"
     else
-        set -- python3 python3.11 python3.12 python3.13 python3.14 python
+        set -- python3 python3.11 python3.12 python3.13 python3.14 python3.15 python
     fi
     for candidate in "$@"; do
         command -v "$candidate" > /dev/null 2>&1 || continue

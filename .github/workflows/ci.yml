@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -33,3 +33,17 @@ jobs:
       # slow tests need root, because they act as a second user or create network namespaces.
       - name: Run every check
         run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=${LD_LIBRARY_PATH:-}" PYTHON=python${{ matrix.python }} .ci/run
+
+  windows:
+    name: Smoke tests on Windows
+    runs-on: windows-2025
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12" # The last version with a coarse clock.
+      - run: python -m pip install ".[test]"
+      - run: python -m pytest tests/windows

@@ -16,6 +16,7 @@ from typing import Final
 
 from antientropy.core.rows import Row
 from antientropy.errors import MapError
+from peerkit import system
 from peerkit.files import create_directory
 from peerkit.logs import get_logger
 
@@ -71,7 +72,7 @@ class MapFile:
                 connection.executescript(_CREATE)
                 connection.execute("INSERT INTO cluster VALUES (?)", [self._cluster_name])
             with suppress(FileExistsError):
-                self._path.hardlink_to(draft)
+                system.publish_file(draft, self._path)
 
     def open(self, *, may_create: bool) -> None:
         """Connect to the file and check it, unless it is already open, or is missing and must not be created."""

@@ -34,6 +34,7 @@ from antientropy.repair.models import RangeSummary, RepairInfo, RepairState, Rep
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.transport import CallError, PeerTransport
 from antientropy.v1 import repair_pb2 as pb
+from peerkit import system
 from peerkit.files import create_directory, open_private
 from peerkit.logs import get_logger
 
@@ -161,7 +162,7 @@ class RepairHistory:
             temporary_path.unlink(missing_ok=True)
             with open(temporary_path, "x", encoding="utf-8", opener=open_private) as file:
                 file.writelines(lines)
-            temporary_path.replace(self._path)
+            system.replace_path(temporary_path, self._path)
         except OSError as error:
             self._log_io_error(error)
 

@@ -5,7 +5,7 @@ The public names are imported lazily, so that ``kvstore --help`` does not have t
 
 from __future__ import annotations
 
-from importlib import import_module
+from peerkit.imports import import_lazily
 
 TYPE_CHECKING = False  # Avoids importing typing, which takes longer to import than this package.
 if TYPE_CHECKING:
@@ -41,4 +41,4 @@ def __getattr__(name: str) -> object:
     """Import a public name on first use (PEP 562)."""
     if name not in _MODULES_BY_NAME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_MODULES_BY_NAME[name]}"), name)
+    return getattr(import_lazily(f"{__name__}.{_MODULES_BY_NAME[name]}"), name)

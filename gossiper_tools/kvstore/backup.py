@@ -27,7 +27,7 @@ from gossiper_tools.kvstore.client import KeyValueClient, Mutation
 from gossiper_tools.kvstore.errors import InputError, KvStoreError
 from gossiper_tools.kvstore.jsonl import read_rows, row_to_json, split_into_batches
 from gossiper_tools.progress import ProgressDisplay
-from peerkit.files import sync_directory, sync_file
+from peerkit.system import sync_directory, sync_file
 
 #: The path that stands for standard input or output.
 STANDARD_STREAM: Final = Path("-")

@@ -25,6 +25,7 @@ from gossiper_tools.kvstore.limits import (
     REPLICATION_FACTOR_MAX,
     SCRUB_PERIOD_SECONDS_MIN,
 )
+from peerkit import system
 from peerkit.settings import SettingsError, build, find_type_errors, read_toml
 from peerkit.tls.settings import copy_security_settings
 
@@ -133,7 +134,9 @@ class KvStoreConfig:
         None, "N", "Number of copies of each row in a new cluster.  [default: the cluster's, or 3]"
     )
     request_timeout_seconds: float = _setting(5.0, "SECONDS", "How long a read or write waits for a majority.")
-    map_bytes_max: int = _setting(MAP_BYTES_DEFAULT, "BYTES", "Maximum size of the row store on disk.")
+    map_bytes_max: int = _setting(
+        min(MAP_BYTES_DEFAULT, system.MAPPED_BYTES_MAX), "BYTES", "Maximum size of the row store on disk."
+    )
     interval_seconds: float = _setting(1.0, "SECONDS", "Gossip interval.")
     # This setting has no option, because other users can read the arguments of a process.
     secret: str | tuple[str, ...] | None = field(

@@ -71,7 +71,7 @@ def test_lmdb_lock_file_is_allocated_without_fallocate(monkeypatch: pytest.Monke
 
 
 def test_memory_usage_is_reported_without_procfs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr("gossiper.member.admin._STATM", tmp_path / "none")
+    monkeypatch.setattr("peerkit.system.posix._STATM", tmp_path / "none")
     assert admin.get_resident_memory_bytes() > 1_000_000
 
 

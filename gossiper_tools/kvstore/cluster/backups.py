@@ -19,7 +19,8 @@ from typing import Final
 
 from antientropy.errors import StoreError
 from antientropy.stores.base import RowStore
-from peerkit.files import read_file, sync_directory, sync_file
+from peerkit.files import read_file
+from peerkit.system import sync_directory, sync_file
 
 #: The name of the file in the gossiper's data directory.
 MARKER_NAME: Final = "rows.commit"

@@ -322,6 +322,12 @@ def test_version_is_the_time_unless_the_stored_one_is_ahead() -> None:
     assert sum(ties * (ties - 1) for ties in versions.values()) / (count * (count - 1)) < 1 / 50_000
 
 
+def test_writes_within_one_tick_of_a_coarse_clock_get_different_versions(monkeypatch: pytest.MonkeyPatch) -> None:
+    read_clock = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: read_clock() // 15_625_000 * 15_625_000)
+    assert sum(next_version(1) == next_version(1) for _ in range(20_000)) < 10
+
+
 @pytest.mark.parametrize("stored", [-1, 1.5, "1", 2**64 - 1])
 def test_invalid_stored_version_is_rejected(stored: Any) -> None:
     with pytest.raises(ValueError, match="stored"):

@@ -14,6 +14,7 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig, UserEvent
+from gossiper.admin import get_resident_memory_bytes
 from gossiper.core.model.messages import Liveness, Opinion
 from gossiper.core.state.hosts import expand_host_id
 from gossiper.explain.explanation import Explanation, HistoryEntry, ObserverHealth, ProbeResult, SuspicionLevel
@@ -22,7 +23,6 @@ from gossiper.member.admin import (
     DRAINED_MESSAGE,
     LEFT_CLUSTER_MESSAGE,
     GossipAdmin,
-    get_resident_memory_bytes,
 )
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import run
@@ -192,7 +192,7 @@ def test_dataclass_fields_match_the_protobuf_fields(dataclass_type: Any, message
 def test_resident_memory_with_and_without_proc(monkeypatch: pytest.MonkeyPatch) -> None:
     resident_bytes = get_resident_memory_bytes()
     assert resident_bytes % os.sysconf("SC_PAGE_SIZE") == 0
-    monkeypatch.setattr("gossiper.member.admin._STATM", Path("/no/such/file"))
+    monkeypatch.setattr("peerkit.system.posix._STATM", Path("/no/such/file"))
     assert get_resident_memory_bytes() >= resident_bytes // 2
 
 

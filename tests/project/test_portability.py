@@ -1,0 +1,48 @@
+"""Tests on Linux the behavior that other platforms need most. ``tests/windows`` has the rest."""
+
+from __future__ import annotations
+
+import errno
+import io
+import socket
+import subprocess
+import sys
+from typing import Any
+
+import click
+import pytest
+
+from gossiper import AsyncGossiper, LocalStateError
+from gossiper_tools.kvstore.devcluster.children import reserve_port
+from peerkit.cli import run_command
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("package", "name"),
+    [("gossiper", "Gossiper"), ("antientropy", "Replicator"), ("gossiper_tools.kvstore", "KvStoreNode")],
+)
+def test_failed_lazy_import_shows_its_cause(package: str, name: str) -> None:
+    code = f"import os, {package}; del os.O_NOFOLLOW; from {package} import {name}"
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=60)
+    assert "O_NOFOLLOW" in result.stderr.splitlines()[-1]
+
+
+def test_output_with_a_legacy_encoding_is_approximated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(output := io.BytesIO(), "cp437"))
+    assert run_command(click.Command("show", callback=lambda: click.echo("é▁▇…日")), "show", []) == 0
+    assert output.getvalue().decode("cp437") == "é_*...\\u65e5\n"
+
+
+async def test_reserved_port_is_skipped_or_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    def bind(self: socket.socket, address: Any, bind: Any = socket.socket.bind) -> None:
+        if address[1] == port - 1:
+            raise PermissionError(errno.EACCES, "denied")
+        bind(self, address)
+
+    with reserve_port() as port:
+        monkeypatch.setattr(socket.socket, "bind", bind)
+        async with AsyncGossiper("ports", listen=f"127.0.0.1:{port - 1}-{port}", seeds=()) as member:
+            assert member.endpoint == f"127.0.0.1:{port}"
+        with pytest.raises(LocalStateError, match="reserved"):
+            await AsyncGossiper("ports", listen=f"127.0.0.1:{port - 1}").start()
