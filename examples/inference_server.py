@@ -4,7 +4,8 @@ Routers call it on its gossip port, which accepts only the holders of the cluste
 
     GOSSIPER_METADATA=model=llama python inference_server.py
 
-SIGUSR1 stops the routers from sending new requests. Send it a few seconds before you stop the server.
+SIGUSR1 stops the routers from sending new requests. Send it a few seconds before you stop the server. Windows has no
+such signal.
 """
 
 import asyncio
@@ -41,7 +42,8 @@ async def main() -> None:
     gossiper.add_service(lambda server: server.add_generic_rpc_handlers([service]))
     await gossiper.start()
     loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGUSR1, lambda: gossiper.set_health(serving=False, reason="draining"))
+    if hasattr(signal, "SIGUSR1"):
+        loop.add_signal_handler(signal.SIGUSR1, lambda: gossiper.set_health(serving=False, reason="draining"))
     print("serving at", gossiper.endpoint, flush=True)
     await gossiper.run_until_signal()
 

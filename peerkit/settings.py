@@ -16,6 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from peerkit.files import decode_text
+
 #: The environment variable through which an isolated test isolates its subprocesses. It is not a setting.
 ISOLATED_VARIABLE: Final = "GOSSIPER_ISOLATED"
 #: The maximum number of characters of a value that an error message shows.
@@ -49,8 +51,7 @@ def read_toml(path: Path) -> dict[str, Any]:
     import tomllib  # noqa: PLC0415 - most applications have no settings file
 
     try:
-        with path.open("rb") as file:
-            return tomllib.load(file)
+        return tomllib.loads(decode_text(path.read_bytes()))
     except OSError as error:
         raise SettingsError([f"{path}: cannot be read: {error.strerror or error}"]) from None
     except ValueError as error:  # Covers both UnicodeDecodeError and TOMLDecodeError.

@@ -45,5 +45,8 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.12" # The last version with a coarse clock.
-      - run: python -m pip install ".[test]"
-      - run: python -m pytest tests/windows
+      - run: python -m venv env
+      - run: env\Scripts\python -m pip install ".[test]"
+      - run: env\Scripts\pytest tests/windows
+        env:
+          PYTHONSAFEPATH: "1" # Children must import the installed package too.

@@ -1,4 +1,4 @@
-"""Hides the differences between operating systems. No other module of the four packages tests the platform.
+"""Hides the differences between operating systems. No other package tests the platform.
 
 ``posix`` and ``windows`` define the same names. The first documents their purpose, and the second what differs.
 """

@@ -37,6 +37,10 @@ STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 HANGUP_SIGNALS: Final = (signal.SIGHUP,)
 #: The longest single wait for a lock or a queue with which a thread still notices Ctrl-C.
 WAIT_SECONDS_MAX: Final = threading.TIMEOUT_MAX
+#: Whether a closed port takes seconds to refuse a connection, even on loopback.
+HAS_SLOW_REFUSALS: Final[bool] = False
+#: The error of a write to a pipe whose reader has closed it.
+BROKEN_PIPE_ERRNO: Final = errno.EPIPE
 #: The options of ``Popen`` that keep Ctrl-C from reaching a child.
 OWN_GROUP_OPTIONS: Final[dict[str, Any]] = {"process_group": 0}
 #: The highest open-file limit that macOS accepts, although it reports the hard limit as unlimited.
@@ -145,7 +149,7 @@ def allow_rebinding(listener: socket.socket) -> None:
 
 
 def is_port_closed(host: str, port: int) -> bool:
-    """Return True if it is known that nothing listens at an address of this machine. This never waits."""
+    """Return True if it is known that nothing listens at an address of this machine. This returns quickly."""
     try:
         family = socket.AF_INET6 if isinstance(ipaddress.ip_address(host), ipaddress.IPv6Address) else socket.AF_INET
         with socket.socket(family) as connection:
@@ -154,11 +158,6 @@ def is_port_closed(host: str, port: int) -> bool:
     except (ValueError, OSError):  # For example, the host is a name.
         return False
     return errno.ECONNREFUSED in errors
-
-
-def is_refused_slowly(_host: str, _port: int) -> bool:
-    """Return True if a connection to a loopback address would be refused, but only after a delay."""
-    return False
 
 
 # --- processes ---

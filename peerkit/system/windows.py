@@ -33,11 +33,15 @@ MAPPED_BYTES_MAX: Final = 1024**3  # An empty file may take its whole size on di
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGBREAK)
 HANGUP_SIGNALS: Final[tuple[signal.Signals, ...]] = ()
 WAIT_SECONDS_MAX: Final = 0.25  # Ctrl-C takes effect only between two waits.
+HAS_SLOW_REFUSALS: Final[bool] = True
+BROKEN_PIPE_ERRNO: Final = errno.EINVAL
 OWN_GROUP_OPTIONS: Final[dict[str, Any]] = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
 #: How long a reader, such as a virus scanner, may keep a file from being replaced.
 _REPLACE_SECONDS_MAX: Final = 2.0
-#: The time between two checks of a file or a pipe. An open port on loopback accepts a connection much sooner.
+#: The time between two checks of a file or a pipe.
 _POLL_SECONDS: Final = 0.02
+#: The time in which an open port of this machine accepts a connection.
+_CONNECT_SECONDS: Final = 0.005
 
 publish_file: Final = os.rename  # Here, it never replaces a file.
 sync_file: Final = os.fsync
@@ -119,16 +123,11 @@ def load_key(context: SSLContext, chain: bytes, key: bytes) -> None:
         context.load_cert_chain(path, password=password)
 
 
-def is_port_closed(_host: str, port: int) -> bool:
-    """Read the table of listening ports, because a refusal takes two seconds, even on loopback."""
-    return not any(row.status == psutil.CONN_LISTEN and row.laddr.port == port for row in psutil.net_connections("tcp"))
-
-
-def is_refused_slowly(host: str, port: int) -> bool:
-    """Also try a port that the table lacks, because it may be forwarded to a container or to WSL."""
-    if not is_port_closed(host, port):
+def is_port_closed(host: str, port: int) -> bool:
+    """Read the table of listening ports. Briefly try a port that it lacks, because it omits those of Linux."""
+    if any(row.status == psutil.CONN_LISTEN and row.laddr.port == port for row in psutil.net_connections("tcp")):
         return False
-    with suppress(OSError), socket.create_connection((host, port), _POLL_SECONDS):
+    with suppress(OSError), socket.create_connection((host, port), _CONNECT_SECONDS):
         return False
     return True
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from cryptography import x509
 
-from peerkit.files import read_file
+from peerkit.files import decode_text, read_file
 from peerkit.tls.chains import PARSE_ERRORS, get_key_id, is_authority
 from peerkit.tls.identity import Identity, RoleMap, canonicalize_uri, format_identity_uri, resolve_uri
 
@@ -42,7 +42,7 @@ def read_deny_list(directory: Path, roles: RoleMap, cluster: str) -> DenyList:
     """Return the deny list of ``cluster`` in ``directory``. A missing one is empty."""
     path = directory / DENY_FILE
     try:
-        text = read_file(path).decode("utf-8-sig", errors="replace")
+        text = decode_text(read_file(path), "replace")
     except OSError as error:
         if isinstance(error, FileNotFoundError) and not path.is_symlink():
             return DenyList()

@@ -7,6 +7,7 @@ import io
 import socket
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 
 import click
@@ -15,6 +16,10 @@ import pytest
 from gossiper import AsyncGossiper, LocalStateError
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 from peerkit.cli import run_command
+from peerkit.settings import read_toml
+from peerkit.tls.deny_list import read_deny_list
+from peerkit.tls.identity import RoleMap
+from peerkit.tls.secret import generate_secret, read_secrets
 
 
 @pytest.mark.slow
@@ -46,3 +51,12 @@ async def test_reserved_port_is_skipped_or_explained(monkeypatch: pytest.MonkeyP
             assert member.endpoint == f"127.0.0.1:{port}"
         with pytest.raises(LocalStateError, match="reserved"):
             await AsyncGossiper("ports", listen=f"127.0.0.1:{port - 1}").start()
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-8-sig"])
+def test_files_from_powershell_are_read(tmp_path: Path, encoding: str) -> None:
+    secret, uri = generate_secret(), "spiffe://shop/client/web"
+    for name, line in ("secret", secret), ("node.toml", 'name = "é"'), ("deny.txt", uri):
+        (tmp_path / name).write_text(f"{line}\r\n", encoding)
+    assert (read_secrets(tmp_path / "secret"), read_toml(tmp_path / "node.toml")) == ((secret,), {"name": "é"})
+    assert read_deny_list(tmp_path, RoleMap(), "shop").subjects == {uri}

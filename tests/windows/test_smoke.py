@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import os
 import socket
 import subprocess
@@ -10,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -53,13 +54,17 @@ class Program(subprocess.Popen[bytes]):
     def read(self) -> str:
         return self._log.read_text("cp1252")
 
-    def expect(self, text: str, typed: str = "") -> None:
-        def has_appeared() -> bool:
-            if typed and self.stdin:
-                self.stdin.write(f"{typed}\n".encode("cp1252"))
-            return text in self.read()
+    def _type_until(self, condition: Callable[[], bool], line: str) -> None:
+        def is_done() -> bool:
+            if line and self.stdin:
+                with suppress(OSError):
+                    self.stdin.write(f"{line}\n".encode("cp1252"))
+            return condition()
 
-        wait_until(has_appeared, self.read)
+        wait_until(is_done, self.read)
+
+    def expect(self, text: str, typed: str = "") -> None:
+        self._type_until(lambda: text in self.read(), typed)
 
     def finish(self, seconds: float = WAIT_SECONDS) -> str:
         self.communicate(timeout=seconds)
@@ -68,6 +73,7 @@ class Program(subprocess.Popen[bytes]):
 
     def interrupt(self) -> str:
         subprocess.run([sys.executable, "-c", PRESS_CTRL_C, str(self.pid)], check=True, timeout=WAIT_SECONDS)
+        self._type_until(lambda: self.poll() is not None, " ")  # Ctrl-C does not interrupt a read from a pipe.
         return self.finish()
 
 
@@ -84,6 +90,7 @@ def start(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     monkeypatch.setenv("GOSSIPER_ISOLATED", "0")
     monkeypatch.setenv("PYTHONIOENCODING", "cp1252")
     monkeypatch.setenv("GOSSIPER_JOIN_TIMEOUT_SECONDS", "600")  # A member that waits for a closed port never joins.
+    ctypes.windll.kernel32.SetConsoleCtrlHandler(None, False)  # Children would inherit it if Ctrl-C is ignored here.
     with ExitStack() as stack:
 
         def start(*arguments: object) -> Program:
@@ -122,12 +129,8 @@ def test_toy_stores(start: Start, home: Path) -> None:
     durable = start(ROOT / "examples/sqlite_store.py", home / "a.db")
     durable.expect("Orléans", "get city")
     assert "completed" in run_nodetool(start, "toy", "repair")
-    memory.finish()
-    durable.finish()
-    code = "import runpy, sys; sys.stdin = open('CONIN$'); runpy.run_path(sys.argv[1])"
-    at_keyboard = start("-c", code, ROOT / "examples/toy_store.py")
-    at_keyboard.expect("Ctrl-C stops")
-    at_keyboard.interrupt()
+    memory.interrupt()
+    durable.interrupt()
 
 
 def test_member_skips_a_reserved_port_and_a_seed_that_is_off(start: Start, home: Path) -> None:
@@ -152,13 +155,21 @@ asyncio.run(main())"""
 
 @pytest.mark.parametrize("has_linux_member", [False, True])
 def test_gossiper_run(start: Start, home: Path, monkeypatch: pytest.MonkeyPatch, has_linux_member: bool) -> None:
-    options = ["--cluster", "mixed", "--listen", "127.0.0.1:7001", "--data-dir", home / "data", "--listen-web", 0]
+    options = ["--cluster", "mixed", "--listen", "127.0.0.1:7000-7003", "--data-dir", home / "data", "--listen-web", 0]
     if has_linux_member:
         options += ["--seeds", os.environ.get("LINUX_MEMBER") or pytest.skip("only Wine has a Linux member beside it")]
         monkeypatch.setenv("GOSSIPER_SECRET", os.environ["LINUX_SECRET"])
     member = start("-m", "gossiper", "run", *options)
     member.expect("alive 127.0.0.1:7000" if has_linux_member else "started")
     assert "stopped" in member.interrupt()
+
+
+def test_closed_output_ends_a_member(start: Start) -> None:
+    command = [sys.executable, "-m", "gossiper", "run", "--cluster", "pipe", "--listen", "127.0.0.1:0"]
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "wb") as output:
+        assert subprocess.run(command, stdout=output, check=False, timeout=WAIT_SECONDS).returncode == 141
 
 
 def test_demo(start: Start) -> None:

@@ -234,7 +234,7 @@ def run_demo(*, interval_seconds: float, rows: int) -> None:
         raise DemoError(f"{error}\nthe logs and data of the nodes are kept in {directory}") from None
     except BaseException:
         stop_cluster(nodes)
-        shutil.rmtree(directory)
+        shutil.rmtree(directory, ignore_errors=True)
         raise
     stop_cluster(nodes)
-    shutil.rmtree(directory)
+    shutil.rmtree(directory, ignore_errors=True)

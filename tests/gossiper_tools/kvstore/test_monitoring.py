@@ -142,8 +142,8 @@ class FakeNode:
     def start(self, *, wait: bool) -> None:
         self.is_running = True
 
-    def signal(self, number: int) -> None:
-        self.received.append(number)
+    def set_paused(self, *, is_paused: bool) -> None:
+        self.received.append("pause" if is_paused else "resume")
 
     def send_command(self, command: str) -> None:
         self.received.append(command)
@@ -178,7 +178,7 @@ def test_page_actions_require_the_page_token() -> None:
     assert press(token=token, node="node2", action="heal")[0] == "200"
     assert press(token=token, node="node2", action="pause")[0] == "200"
     assert press(token=token, node="node2", action="resume")[0] == "200"
-    assert nodes[1].received == ["cut off", "heal", signal.SIGSTOP, signal.SIGCONT]
+    assert nodes[1].received == ["cut off", "heal", "pause", "resume"]
     assert press(token=token, node="node1", action="start")[0] == "200"
     assert nodes[0].is_running
     assert press(token=token, node="node3", action="start")[0] == "400"
