@@ -11,7 +11,7 @@ help:  ## Show this list of targets
 	@echo "Usage: make TARGET, where TARGET is one of:"
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1:/p' Makefile | while IFS=: read -r name text; do printf '  %-13s %s\n' "$$name" "$$text"; done
 
-demo: setup  ## Start three nodes, make one fall behind, repair it and verify that the replicas match (30 s)
+demo: setup  ## Start three nodes, and watch an exchange, a conviction by phi and a repair (30 s)
 	@.venv/bin/kvstore demo $(ARGS)
 
 cluster: setup  ## Start five nodes and open a web page from which you can kill them

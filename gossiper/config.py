@@ -13,7 +13,7 @@ from gossiper.core.model.endpoints import Networks, expand_port_range, parse_end
 from gossiper.core.model.messages import States
 from gossiper.core.state.local import check_values
 from gossiper.errors import ConfigError, ConfigTypeError, PublishError
-from gossiper.limits import CLUSTER_NAME_BYTES_MAX, ENDPOINTS_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
+from gossiper.limits import CLUSTER_NAME_BYTES_MAX, ENDPOINTS_MAX, FANOUT_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
 from gossiper.seeds import parse_entries
 from gossiper.version import __version__
 from peerkit.host_names import check_host_patterns
@@ -39,6 +39,7 @@ _SETTING_CHOICES: Final = {
 #: The inclusive minimum and maximum of each numeric setting.
 _SETTING_RANGES: Final = {
     "interval_seconds": (INTERVAL_MS_MIN / 1000, INTERVAL_MS_MAX / 1000),
+    "fanout": (1, FANOUT_MAX),
     "join_timeout_seconds": (0.001, _DAY_SECONDS),
     "rpc_timeout_seconds": (0.001, _DAY_SECONDS),
     "shutdown_grace_seconds": (0.001, _DAY_SECONDS),
@@ -81,6 +82,8 @@ class GossipConfig(SecuritySettings):
             ``set_status("NORMAL")``. Default: "NORMAL".
         interval_seconds: The time between heartbeats. Digests are exchanged in every interval while views differ, and
             otherwise in every fifth. Default: 1.
+        fanout: The number of neighbors with which this node exchanges digests in an interval while views differ, from
+            1 to 4. It speeds up the keys that change too often for rumours. Nodes may differ in it. Default: 1.
         failure_detection: With "monitors", four peers watch each node and three must agree that it is down. With
             "heartbeats", each node decides independently from gossiped heartbeats, as in Cassandra. That needs an
             exchange in every interval, and one probe of every other node. All nodes of a cluster must use the same
@@ -146,6 +149,7 @@ class GossipConfig(SecuritySettings):
 
     # Gossip
     interval_seconds: float = 1.0
+    fanout: int = 1
 
     # Failure detection
     failure_detection: str = "monitors"

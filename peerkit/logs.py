@@ -18,6 +18,8 @@ from typing import Any, Final
 
 from peerkit.log_queue import enqueue, is_deferring
 
+#: The logger for the messages of gossip, which must be enabled by this name.
+TRACE_LOGGER_NAME: Final = "gossiper.trace"
 #: The minimum time between two log lines with the same key.
 LOG_INTERVAL_SECONDS: Final = 60.0
 #: The maximum number of keys that a limiter tracks. Each uses about 300 bytes.

@@ -24,6 +24,7 @@ from peerkit.cli import (
     print_result,
     run_command,
     split_commas,
+    trace_option,
 )
 from peerkit.logs import format_rfc3339
 from peerkit.settings import SettingsError, build, read_toml
@@ -75,6 +76,7 @@ def _parse_endpoint_option(ctx: click.Context, param: click.Parameter, text: str
 Examples:
   gossiper run --cluster-name demo --listen 127.0.0.1:7000
   gossiper run --cluster-name demo --listen 127.0.0.1:0 --seeds 127.0.0.1:7000
+  gossiper run --cluster-name demo --listen 127.0.0.1:7000 --trace
   gossiper run --config node.toml --output json | jq .event
 
 \b
@@ -124,6 +126,7 @@ A configuration file can contain any setting of gossiper.GossipConfig:
     help="Publish an application state. May be repeated.",
 )
 @click.option("--interval-seconds", type=float, metavar="SECONDS", help="Gossip interval.  [default: 1]")
+@click.option("--fanout", type=int, metavar="1-4", help="Exchanges per interval while views differ.  [default: 1]")
 @click.option(
     "--secret-file",
     type=Path,
@@ -157,6 +160,7 @@ A configuration file can contain any setting of gossiper.GossipConfig:
     help="Also serve the page under these host names.",
 )
 @log_options("warning")
+@trace_option
 @output_option
 @click.pass_context
 def run(
@@ -167,6 +171,7 @@ def run(
     listen_web: str | None,
     log_level: str,
     log_format: str,
+    trace: bool,
     output: str,
     **options: Any,
 ) -> None:
@@ -174,7 +179,7 @@ def run(
 
     Ctrl-C or SIGTERM announces the shutdown to the other members and then exits. A second signal exits immediately.
     """
-    configure_logging(log_level, log_format)
+    configure_logging(log_level, log_format, trace=trace)
     option_names = {str(param.name): param.opts[0] for param in ctx.command.params}
     config = load_config(
         file, {key: value for key, value in options.items() if value not in (None, (), {})}, option_names

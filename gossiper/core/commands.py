@@ -34,7 +34,7 @@ from gossiper.core.model.messages import (
 )
 from gossiper.core.state.cluster import ClusterState
 from gossiper.core.state.local import LocalEndpoint
-from gossiper.core.state.overlay import FANOUT
+from gossiper.core.state.overlay import RUMOUR_NEIGHBORS
 from gossiper.errors import LifecycleError, NotRunningError
 
 #: The maximum number of live peers that are notified of a shutdown or leave directly. They notify the rest.
@@ -99,5 +99,5 @@ class Commands:
         # The monitors come first, because they would otherwise investigate this node's silence.
         monitors = self._detection.get_ballot(state.table.local).monitors
         peers = list(dict.fromkeys((*monitors, *self._rumours.rank_peers())))
-        count = min(len(state.peers.live), ANNOUNCE_PEERS_MAX) or FANOUT
+        count = min(len(state.peers.live), ANNOUNCE_PEERS_MAX) or RUMOUR_NEIGHBORS
         return effects + [Send(peer, farewell) for peer in peers[:count]]

@@ -35,6 +35,7 @@ from peerkit.cli import (
     print_result,
     run_command,
     seconds,
+    trace_option,
 )
 from peerkit.settings import SettingsError
 from peerkit.signals import handle_stop_signals
@@ -157,6 +158,7 @@ Examples:
 @click.option("--config", "config_path", metavar="FILE.toml", type=click.Path(path_type=Path), help="Settings file.")
 @_add_settings_options
 @log_options("info")
+@trace_option
 # `kvstore cluster` supervises its nodes with these two options.
 @click.option("--ready-file", type=click.Path(path_type=Path), hidden=True)
 @click.option("--stop-on-stdin-eof", is_flag=True, hidden=True)
@@ -166,6 +168,7 @@ def serve(
     ready_file: Path | None,
     log_level: str,
     log_format: str,
+    trace: bool,
     stop_on_stdin_eof: bool,
     **options: Any,
 ) -> None:
@@ -181,7 +184,7 @@ def serve(
             overrides[key] = [item.strip() for text in value for item in text.split(",") if item.strip()]
     if config_path is None and "data_dir" not in overrides:
         raise click.UsageError("Missing option --data-dir", click.get_current_context())
-    configure_logging(log_level, log_format)
+    configure_logging(log_level, log_format, trace=trace)
     config = load_config(config_path, overrides)
     from gossiper_tools.kvstore.serve import run_node
 
@@ -406,9 +409,9 @@ def restore(*, file: Path, resume: bool, node: str, timeout_seconds: float, outp
 @click.option("--interval-seconds", type=click.FloatRange(min=0.05, max=2.0), default=0.25, hidden=True)
 @click.option("--rows", type=click.IntRange(min=1000), default=30_000, hidden=True)
 def demo(*, interval_seconds: float, rows: int) -> None:
-    """Demonstrate failure detection and repair on three nodes.
+    """Demonstrate gossip, failure detection and repair on three nodes.
 
-    The demo loads the Unicode database, kills a node, continues writing, restarts and repairs the node, and then
+    The demo loads the Unicode database, suspends a node, continues writing, restarts and repairs the node, and then
     compares every row on all replicas. It uses free loopback ports and a temporary directory.
     """
     from gossiper_tools.kvstore.devcluster.demo import run_demo

@@ -107,6 +107,7 @@ class World:
             "cluster_name": "simulation",
             "seeds": tuple(f"10.0.0.{seed}:7000" for seed in range(1, self.swarm.seeds + 1)),
             "interval_seconds": 1.0,
+            "fanout": self.create_rng(f"fanout {number}").choice([1, 1, 1, 2, 3, 4]),
             "join_timeout_seconds": 10.0,
             "failure_detection": self.swarm.detection,
         }

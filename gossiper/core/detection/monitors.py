@@ -62,7 +62,7 @@ from gossiper.core.model.messages import (
 )
 from gossiper.core.state.cluster import ClusterState
 from gossiper.core.state.liveness import Trigger
-from gossiper.core.state.overlay import FANOUT
+from gossiper.core.state.overlay import RUMOUR_NEIGHBORS
 from gossiper.limits import OBSERVERS_MAX
 
 #: The number of intervals without a heartbeat after which a member that nobody has reached is marked down.
@@ -88,7 +88,7 @@ class Monitors(FailureDetection):
     """
 
     name = "monitors"
-    neighbor_count = FANOUT
+    neighbor_count = RUMOUR_NEIGHBORS
     has_verdicts = True
     needs_every_round = False
 

@@ -11,7 +11,7 @@ from typing import Final
 from gossiper.core.model.member import NEVER
 from gossiper.core.model.versions import to_wait_seconds
 from gossiper.core.state.cluster import ClusterState
-from gossiper.core.state.overlay import FANOUT
+from gossiper.core.state.overlay import RUMOUR_NEIGHBORS
 
 #: How long a digest exchange shows that the view is current.
 CURRENT_INTERVALS: Final = 2
@@ -67,7 +67,7 @@ class Freshness:
         if not self._needs_exchanges:
             return ()
         self._needs_exchanges = False
-        return self._state.overlay.neighbors[:FANOUT] or self._returning_peers
+        return self._state.overlay.neighbors[:RUMOUR_NEIGHBORS] or self._returning_peers
 
     @property
     def is_view_current(self) -> bool:

@@ -1,8 +1,8 @@
 """Decides when this node starts a digest exchange, and with which peers.
 
-* While views differ, it exchanges digests with one neighbor in every round.
-* While nothing differs, or while this process is overloaded, it does so in every fifth round. Gossiped heartbeats
-  need every round.
+* While views differ, it exchanges digests with ``fanout`` neighbors in every round.
+* While nothing differs, or while this process is overloaded, it does so with one neighbor in every fifth round.
+  Gossiped heartbeats need every round.
 * While it is catching up (see ``catch_up``), it only polls, unless heartbeats are gossiped.
 * Seeds and members that are down are contacted occasionally, so that partitions heal and separate clusters merge.
   Members that announced their stop are contacted rarely unless they are seeds, which must be found before they lead.
@@ -59,6 +59,7 @@ class ExchangeSchedule:
         catch_up: CatchUp,
         rng: Random,
         *,
+        fanout: int,
         needs_every_round: bool,
     ) -> None:
         self.seeds: tuple[str, ...] = ()
@@ -68,7 +69,7 @@ class ExchangeSchedule:
         """The seeds on this node's host that it has not tried since its last pause."""
         self._catch_up = catch_up
         self._state, self._overlay, self._health, self._rng = state, state.overlay, health, rng
-        self._needs_every_round = needs_every_round
+        self._fanout, self._needs_every_round = fanout, needs_every_round
         self._active_rounds = ACTIVE_ROUNDS
         self._round = rng.randrange(IDLE_ROUNDS)
 
@@ -103,17 +104,18 @@ class ExchangeSchedule:
         self._round += 1
         is_due = self._needs_every_round or self._round % IDLE_ROUNDS == 0
         if self._health.is_overloaded:
-            return self._choose_peers() if is_due else []
+            return self._choose_peers(1) if is_due else []
         is_due |= self._active_rounds > 0 or not self._overlay.neighbors
+        fanout = self._fanout if self._active_rounds else 1
         self._active_rounds = max(0, self._active_rounds - 1)
-        peers = self._choose_peers() if is_due else self._choose_unreachable(self._list_unreachable())
+        peers = self._choose_peers(fanout) if is_due else self._choose_unreachable(self._list_unreachable())
         if self._round % STOPPED_ROUNDS == 0:
             peers += self._choose_unreachable(self._list_absent(LivenessState.STOPPED))
         return list(dict.fromkeys(peers + self._search_own_host() + self._search_lost_hosts()))
 
-    def _choose_peers(self) -> list[str]:
+    def _choose_peers(self, fanout: int) -> list[str]:
         neighbors, unreachable_peers = self._overlay.neighbors, self._list_unreachable()
-        partners = [self._rng.choice(neighbors)] if neighbors else []
+        partners = self._rng.sample(neighbors, min(fanout, len(neighbors)))
         peers = partners + self._choose_unreachable(unreachable_peers)
         peers += self._choose_seed(partners, len(self._state.peers.live), len(unreachable_peers))
         # A stalled member leads a cluster of its own, and chance would take minutes to find it.

@@ -18,7 +18,7 @@ from gossiper.core.model.member import LivenessState, Member
 from gossiper.core.state.table import EndpointTable
 
 #: The number of neighbors to which each node pushes an update.
-FANOUT: Final = 4
+RUMOUR_NEIGHBORS: Final = 4
 #: The number of rings, and therefore of the monitors of each member.
 RING_COUNT: Final = 4
 _POSITION_MASK: Final = 2**64 - 1

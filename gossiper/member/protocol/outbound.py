@@ -30,6 +30,7 @@ from gossiper.errors import (
     TransportError,
 )
 from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
+from gossiper.member.protocol.trace import trace_message
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import Transport
 from peerkit.logs import LogLimiter, get_logger
@@ -167,9 +168,11 @@ class OutboundCalls:
             timeout_seconds = base_seconds * engine.get_deadline_multiplier(peer)
             if is_starting:  # A seed replies slowly when many nodes start together, so wait until the retry.
                 timeout_seconds = max(timeout_seconds, RETRY_INTERVALS * self._config.interval_seconds)
+            trace_message("->", peer, request)
             sent_at = self._clock().monotonic
             reply = await self._transport.send(peer, request, timeout_seconds)
             deadline_fraction = (self._clock().monotonic - sent_at) / base_seconds
+            trace_message("<-", peer, reply)
             event = ReplyReceived(peer, request, reply, deadline_fraction)
         except TransportError as error:
             # The transport has logged a mismatch, and a search that fails reports its errors itself.

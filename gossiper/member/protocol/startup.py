@@ -55,6 +55,7 @@ def build_engine_config(
         cluster_name=config.cluster_name,
         endpoint=endpoint,
         interval_ms=config.interval_ms,
+        fanout=config.fanout,
         phi_threshold=config.phi_threshold,
         acceptable_pause_seconds=config.acceptable_pause_seconds,
         failure_detection=config.failure_detection,

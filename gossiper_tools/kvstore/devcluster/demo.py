@@ -1,4 +1,4 @@
-"""Implements ``kvstore demo``: one of three nodes is killed, misses writes, restarts and is repaired.
+"""Implements ``kvstore demo``: three nodes gossip, and one hangs, misses writes, restarts and is repaired.
 
 At the end, every row is compared across the replicas. Each step verifies its result and raises :class:`DemoError` if
 the check fails.
@@ -14,24 +14,40 @@ import sys
 import tempfile
 import time
 import unicodedata
+from bisect import bisect
 from collections.abc import Sequence
+from contextlib import ExitStack
+from itertools import permutations
 from pathlib import Path
 from typing import Final
 
 from rich.console import Console
 from rich.progress import track
 
+from gossiper.v1.admin_pb2 import LIVENESS_DOWN, PhiView
 from gossiper_tools.kvstore.client import Consistency, Mutation
 from gossiper_tools.kvstore.devcluster.children import ChildError, wait_until
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, call_until_signal, start_cluster, stop_cluster
 from gossiper_tools.kvstore.errors import KvStoreError
+from gossiper_tools.nodetool.connection import NodeClient
+from gossiper_tools.nodetool.errors import NodetoolError
+from peerkit.logs import TRACE_LOGGER_NAME
+from peerkit.tls.settings import SecuritySettings
 
 #: The number of rows changed while a node is down. Every sixth one is deleted, and the rest are overwritten.
 CHANGED_ROW_COUNT: Final = 600
 _BATCH_ROWS: Final = 500
 _COMMAND_SECONDS_MAX: Final = 120.0
-#: The time allowed for a killed node to be marked down. This normally takes 4 s, but longer on a busy machine.
+#: The time allowed for a hung node to be marked down. This normally takes 4 s, but longer on a busy machine.
 _MARK_DOWN_SECONDS_MAX: Final = 60.0
+#: The demo shows the first reading of phi from each of these levels on. Phi passes them within a tenth of a second.
+_PHI_LEVELS: Final = (0.01, 1, 4)
+_PHI_POLL_SECONDS: Final = 0.005
+_EXCHANGE_LINES_MAX: Final = 6
+#: Matches an exchange with differences, among the lines that its initiator has traced for one peer.
+_EXCHANGE_PATTERN: Final = re.compile(
+    r"-> \S+ +Syn +\w+ of .*\n(-> \S+ +Syn +digest .*\n)*(<- \S+ +Ack +(state|request) .*\n)+(-> \S+ +Ack2 .*\n)*"
+)
 
 
 class DemoError(KvStoreError):
@@ -80,24 +96,22 @@ class Demo:
 
         self._start_step("Load the Unicode database")
         self._write(first, "loading", [Mutation(key, value) for key, value in self._rows.items()])
-        wait_until(lambda: len(self._fetch_root_hashes()) == 1, "the replicas still differ after all rows were written")
+        wait_until(lambda: len(set(self._fetch_root_hashes())) == 1, "the replicas still differ after the load")
 
-        self._start_step(f"Kill {third.name}")
+        self._start_step("Gossip: an exchange in which two nodes differed")
+        self._show_exchange()
+
+        self._start_step(f"Phi accrual detector: {third.name} hangs")
+        self._print("Phi stays near 0 during an acceptable pause of 3 s. The threshold is 8.")
+        self._hang_until_convicted(third)
+        wait_until(lambda: first.alive_count() == second.alive_count() == 2, f"{third.name} is not DOWN")
+        self._show_nodetool(first, "status")
         third.kill()
         self._started_nodes = (first, second)
-        killed_at = time.monotonic()
-        wait_until(
-            lambda: first.alive_count() == second.alive_count() == 2,
-            f"{third.name} is not DOWN",
-            _MARK_DOWN_SECONDS_MAX,
-        )
-        self._print(f"After {time.monotonic() - killed_at:.1f} s, both remaining nodes have marked it down:")
-        self._show_nodetool(first, "status")
-        self._show_nodetool(first, "why", third.peers)
 
         self._start_step(f"Write while {third.name} is down")
         self._write(second, "changing", self._build_changes())
-        self._print(f"Two of the three replicas have the changes. {third.name} needs a repair to receive them.")
+        self._print(f"Two of the three replicas have the changes. {third.name} needs a repair.")
 
         self._start_step(f"Restart {third.name}")
         generation = third.ready["generation"]
@@ -106,19 +120,18 @@ class Demo:
         wait_until(lambda: all(node.alive_count() == 3 for node in self._nodes), "the nodes do not see each other")
         if third.ready["generation"] <= generation:
             raise DemoError(f"{third.name} restarted without a new generation")
-        if len(self._fetch_root_hashes()) != 2:
-            raise DemoError(f"expected {third.name} to be the only replica that differs")
-        self._print(f"{third.name} is up, but is missing {CHANGED_ROW_COUNT} changes.")
+        self._print(
+            f"{third.name} is up, but has missed {CHANGED_ROW_COUNT} changes. The roots of the Merkle trees differ:"
+        )
+        self._show_root_hashes(distinct_count=2)
 
-        self._start_step("Repair")
+        self._start_step("Merkle trees: repair the rows that differ")
         lines = self._show_nodetool(first, "repair")
         for label in ("Rows that differed", "Rows streamed"):
             if _parse_summary_value(label, lines) != CHANGED_ROW_COUNT:
                 raise DemoError(f"expected nodetool repair to report '{label}: {CHANGED_ROW_COUNT}'")
-        self._print(
-            f"Only the {CHANGED_ROW_COUNT} rows that differed were streamed. Finding them among "
-            f"{len(self._rows):,} rows took {_parse_summary_value('Comparison bytes', lines):,} bytes."
-        )
+        self._print(f"Only {CHANGED_ROW_COUNT} of {len(self._rows):,} rows were streamed. The roots are now equal:")
+        self._show_root_hashes(distinct_count=1)
 
         self._start_step("Read all three replicas and compare every row")
         self._console.print(self._compare_replicas(), style="bold green", soft_wrap=True)
@@ -151,15 +164,57 @@ class Demo:
                 raise DemoError(f"{node.name} has {len(wrong_keys)} wrong rows, for example {wrong_keys[:3]}")
         if not replicas[0] == replicas[1] == replicas[2]:
             raise DemoError("the replicas have the same values but different row versions")
-        (root,) = self._fetch_root_hashes()
+        (root,) = set(self._fetch_root_hashes())
         tombstone_count = sum(row.deleted for row in replicas[0].values())
         row_count = len(replicas[0]) - tombstone_count
         return f"all replicas identical: {row_count:,} rows, {tombstone_count:,} tombstones, root hash {root}"
 
-    def _fetch_root_hashes(self) -> set[str]:
-        """Return the distinct root hashes of the replicas."""
+    def _show_exchange(self) -> None:
+        """Print a short exchange from the nodes' traces, with an Ack2 if possible. Each join has left one without."""
+        exchanges = []
+        for node, peer in permutations(self._nodes, 2):
+            pattern = rf"{TRACE_LOGGER_NAME}: (.. {peer.peers} +(?:Syn|Ack).*\n)"
+            trace = "".join(re.findall(pattern, node.log_path.read_text(errors="replace")))
+            exchanges += [(match[0], node, peer) for match in _EXCHANGE_PATTERN.finditer(trace)]
+        if not exchanges:
+            raise DemoError("no node has traced an exchange with differences")
+        text, node, peer = min(exchanges, key=lambda exchange: _rank_exchange(exchange[0]))
+        self._print(f"{node.name} calls {peer.name}, as `kvstore serve --trace` has logged:\n{text.rstrip()}")
+
+    def _hang_until_convicted(self, hung: LocalNode) -> None:
+        """Suspend a node, and print its phi, as ``nodetool failuredetector`` reports it, until it is marked down."""
+        with ExitStack() as stack:
+            ports = [int(node.port) for node in self._nodes if node is not hung]
+            clients = [
+                stack.enter_context(NodeClient("", port, _COMMAND_SECONDS_MAX, SecuritySettings())) for port in ports
+            ]
+            # A node queries the watcher of each peer, so its report would be late if that is the hung one.
+            client = min(clients, key=lambda client: any(view.observer == hung.peers for view in _read_phi(client)))
+            hung.set_paused(is_paused=True)
+            deadline, shown_level = time.monotonic() + _MARK_DOWN_SECONDS_MAX, -1
+            while time.monotonic() < deadline:
+                (view,) = (view for view in _read_phi(client) if view.endpoint == hung.peers)
+                reading = f"  silent for {view.silence_seconds:.2f} s: phi {view.phi:5.2f}"
+                if view.liveness == LIVENESS_DOWN:
+                    self._print(f"{reading}, convicted by its monitors")
+                    return
+                if view.silence_seconds >= 1 and (level := bisect(_PHI_LEVELS, view.phi)) > shown_level:
+                    shown_level = level
+                    self._print(reading)
+                time.sleep(_PHI_POLL_SECONDS)
+        raise DemoError(f"{hung.name} is not DOWN after {_MARK_DOWN_SECONDS_MAX:g} s")
+
+    def _show_root_hashes(self, *, distinct_count: int) -> None:
+        roots = self._fetch_root_hashes()
+        for node, root in zip(self._nodes, roots, strict=True):
+            self._print(f"  {node.name}: root hash {root}")
+        if len(set(roots)) != distinct_count:
+            raise DemoError(f"the number of distinct root hashes should be {distinct_count}")
+
+    def _fetch_root_hashes(self) -> list[str]:
+        """Return the root hash of each replica."""
         outputs = (self._run_nodetool(node, "replicas", "--output", "json") for node in self._nodes)
-        return {json.loads(output)["root_digest"] for output in outputs}
+        return [json.loads(output)["root_digest"] for output in outputs]
 
     def _write(self, node: LocalNode, label: str, mutations: Sequence[Mutation]) -> None:
         batches = [mutations[start : start + _BATCH_ROWS] for start in range(0, len(mutations), _BATCH_ROWS)]
@@ -195,7 +250,16 @@ class Demo:
         self._console.print(f"\n{self._step_number}. {title}", style="bold cyan")
 
     def _print(self, text: str) -> None:
-        self._console.print(text)
+        self._console.print(text, soft_wrap=True)
+
+
+def _read_phi(client: NodeClient) -> list[PhiView]:
+    return list(client.query("GetFailureDetector").endpoints)
+
+
+def _rank_exchange(text: str) -> tuple[object, ...]:
+    """Return a sort key that puts first the shortest exchange in which all three messages have a part."""
+    return text.count("\n") > _EXCHANGE_LINES_MAX, "Ack2" not in text, "@" not in text, len(text)
 
 
 def _parse_summary_value(label: str, lines: Sequence[str]) -> int:
@@ -222,6 +286,7 @@ def run_demo(*, interval_seconds: float, rows: int) -> None:
         LocalNode(
             directory / f"node{number}",
             interval_seconds=interval_seconds,
+            trace=True,
             repair_period_seconds=0,  # Otherwise the third node would catch up by itself.
             request_timeout_seconds=30,  # Requests can be slow on a busy machine.
         )
@@ -229,7 +294,7 @@ def run_demo(*, interval_seconds: float, rows: int) -> None:
     ]
     try:
         call_until_signal(Demo(console, nodes, build_unicode_rows(rows)).run)
-    except (KvStoreError, ChildError) as error:
+    except (KvStoreError, ChildError, NodetoolError) as error:
         stop_cluster(nodes)
         raise DemoError(f"{error}\nthe logs and data of the nodes are kept in {directory}") from None
     except BaseException:
