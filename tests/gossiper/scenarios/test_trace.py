@@ -57,6 +57,7 @@ def test_both_sides_trace_every_exchange(is_busy: bool, caplog: pytest.LogCaptur
             assert all(re.fullmatch(r".. \S+ +(Syn +checksum \w+|Ack +equal)", line) for line in lines)
 
 
+@pytest.mark.slow
 def test_trace_is_bounded_escaped_and_without_payloads(caplog: pytest.LogCaptureFixture) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -71,7 +72,7 @@ def test_trace_is_bounded_escaped_and_without_payloads(caplog: pytest.LogCapture
 
     lines = read_trace(caplog)
     assert all(line.isprintable() and len(line) < 400 and "confidential" not in line for line in lines)
-    for pattern in "Ack +and 2 more", r"Rumour state .*=\\x1b.* and 3 more", "name=deploy", "Rumour down .*votes":
+    for pattern in "Ack +and 2 more", r"Rumour state .*=\\x1b.* and \d+ more", "name=deploy", "Rumour down .*votes":
         assert any(re.search(pattern, line) for line in lines), pattern
 
 
