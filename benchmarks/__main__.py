@@ -60,7 +60,10 @@ TIMED: Final = (
 )
 NAMES: Final = SIMULATED + TIMED
 #: The stored run of ``digests`` covers more than its default, because it supplies Cassandra's figures without Java.
-ARGUMENTS: Final = {"digests": ("--all-tables", "--members=10,100,1000,10000", "--addresses=ipv4,ipv6,dns")}
+ARGUMENTS: Final = {
+    "digests": ("--all-tables", "--members=10,100,1000,10000", "--addresses=ipv4,ipv6,dns"),
+    "spread": ("--large",),
+}
 #: The machine counts as idle if its cores are busy for at most this share of a sample.
 BUSY_SHARE_MAX: Final = 0.05
 IDLE_SAMPLE_SECONDS: Final = 2.0

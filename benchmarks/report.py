@@ -17,7 +17,7 @@ from benchmarks.peers import CASSANDRA
 from benchmarks.support.common import RESULTS, ROOT, Json, format_bytes, format_environment
 from benchmarks.support.digest_tables import format_all_tables, format_summary
 from benchmarks.support.engines import MONITORS
-from benchmarks.support.plots import Series, draw_detector_quality, draw_digests, draw_plot, group_by_peer
+from benchmarks.support.plots import Series, draw_detector_quality, draw_digests, draw_plot, draw_spread, group_by_peer
 from benchmarks.support.states import Difference
 
 DOCUMENTS: Final = (ROOT / "docs" / "measured.md", ROOT / "README.md")
@@ -127,6 +127,7 @@ def draw_plots(results: Json, directory: Path) -> None:
     title = "CPU use of an idle member, in percent of one core"
     draw_plot(directory / "idle-cpu.svg", collect_idle_cpu(results["processes"]), title, "Members", is_bytes=False)
     draw_detector_quality(directory / "detector-quality.svg", results["detector_quality"]["traces"])
+    draw_spread(directory, results["spread"]["cases"])
 
 
 def main() -> None:

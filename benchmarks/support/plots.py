@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -91,6 +92,32 @@ def draw_digests(path: Path, cases: list[Json]) -> None:
             title=title,
             frameon=False,
         )
+
+
+def draw_spread(directory: Path, cases: list[Json]) -> None:
+    """Draw the rounds of ``benchmarks.gossip.spread`` against the size, and the progress in its largest cluster."""
+    sizes = sorted({case["members"] for case in cases})
+    series: Series = {}
+    for case in cases:
+        series.setdefault(case["method"], {})[case["members"]] = case["rounds"]
+    with _open_figure(directory / "spread-rounds.svg", 8, 4) as figure:
+        axes = figure.subplots()
+        _draw_lines(axes, series)
+        axes.plot(sizes, [math.log2(size) for size in sizes], color="0.5", linestyle=":", label="log2 N")
+        _format_axes(axes, series, "Rounds until all members have a change", "Members (N)", is_bytes=False)
+        axes.set(ylabel="Rounds", ylim=(-0.5, None))  # The axis would hide the line of the rumour.
+        axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
+    with _open_figure(directory / "spread-informed.svg", 8, 4) as figure:
+        axes = figure.subplots()
+        for case in cases:
+            if case["members"] == sizes[-1]:
+                curve = case["rounds_by_percentage"]
+                axes.plot(list(curve.values()), list(map(int, curve)), label=case["method"])
+        axes.set(title=f"Share of {sizes[-1]:,} members that have a change", xlabel="Rounds since the change")
+        axes.yaxis.set_major_formatter("{x:.0f} %")
+        axes.grid(color="0.9")
+        axes.spines[["top", "right"]].set_visible(False)
+        axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
 
 
 def draw_detector_quality(path: Path, traces: list[Json]) -> None:
