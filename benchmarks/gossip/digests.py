@@ -49,14 +49,14 @@ from benchmarks.support.states import (
     build_steady_snapshots,
 )
 from gossiper.core.exchange.rounds import IDLE_ROUNDS
-from gossiper.core.state.overlay import FANOUT
+from gossiper.core.state.overlay import RUMOUR_NEIGHBORS
 
 #: A steady figure is the mean of several exchanges, which together have about this many members.
 SAMPLED_MEMBERS: Final = 5_000
 SAMPLES_MIN: Final = 3
 SAMPLES_MAX: Final = 100
-#: The smallest cluster has enough exchanges within the ticks that the model counts. The largest needs 2 GB of memory.
-MEMBERS_RANGE: Final = range(5, 20_001)
+#: A restart involves two nodes and a third member. The largest cluster needs 2 GB of memory.
+MEMBERS_RANGE: Final = range(3, 20_001)
 #: The model has one exchange per second, which overstates the traffic of rarer changes.
 CHANGE_SECONDS_RANGE: Final = range(1, 1801)
 #: A member can publish 16 KiB, including its keys.
@@ -137,7 +137,7 @@ def measure_gossiper(scenarios: list[Scenario], cluster: Cluster, title: str) ->
     pair, has_monitors = EnginePair(equal_views, MODES[title]), title == MONITORS
     cases = []
     for scenario in scenarios:
-        snapshots, exchanges = _build_snapshots(scenario, cluster, FANOUT if has_monitors else None), []
+        snapshots, exchanges = _build_snapshots(scenario, cluster, RUMOUR_NEIGHBORS if has_monitors else None), []
         if scenario in MEMBERSHIP_SCENARIOS:
             # A pair can load other values, but not other members or generations.
             exchanges = [_synchronize(EnginePair(snapshot, MODES[title])) for snapshot in snapshots]

@@ -39,7 +39,7 @@ EPOCH_SECONDS: Final = 1_700_000_000
 INTERVAL_MS: Final = 1000
 #: The number of rounds after which the lag between nodes no longer depends on the fully converged initial state.
 WARM_UP_ROUNDS: Final = 30
-#: The number of exchanges that are recorded after that.
+#: The number of exchanges that are recorded after that. Three or four members have fewer before the ticks run out.
 RECORDED_EXCHANGES: Final = 400
 #: The shortest and the longest uptime.
 AGE_SECONDS: Final = (200, 365 * 86_400)
@@ -216,7 +216,7 @@ def _record_exchanges(endpoints: int, neighbor_count: int | None) -> list[NDArra
     ticks = np.zeros((endpoints, endpoints), dtype=np.int8)  # The tick that each member (row) has of each (column).
     exchanges: list[NDArray[np.int8]] = []
     tick = 0
-    while len(exchanges) < RECORDED_EXCHANGES:
+    while len(exchanges) < RECORDED_EXCHANGES and tick < np.iinfo(ticks.dtype).max:
         tick += 1
         for a in order:
             ticks[a, a] = tick
