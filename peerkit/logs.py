@@ -62,7 +62,7 @@ class Logger(logging.LoggerAdapter[logging.Logger]):
             vars(record).update(vars(original))
             logger.handle(record)
 
-        enqueue(emit)
+        enqueue(emit, is_debug=level <= logging.DEBUG)
 
 
 def get_logger(name: str) -> Logger:

@@ -24,10 +24,9 @@ def test_demo_ends_with_identical_replicas_and_cleans_up(tmp_path: Path) -> None
     assert sum(line.startswith("UN ") for line in lines) == 5
     assert sum(line.startswith("DN ") for line in lines) == 1
     assert re.search(r"-> \S+ +Syn .*\n<- \S+ +Ack +(state|request) ", process.stdout)
-    *earlier_phis, last_phi = map(float, re.findall(r": phi +([\d.]+)", process.stdout))
-    assert all(phi < last_phi for phi in earlier_phis[:1])
-    assert last_phi >= 8
+    first_phi, *_, last_phi = map(float, re.findall(r": phi +([\d.]+)", process.stdout))
+    assert first_phi < 8 <= last_phi
     roots = re.findall(r"node\d: root hash (\w+)", process.stdout)
     assert [last_line.endswith(root) for root in roots] == [True, True, False, True, True, True]
-    assert len(lines) < 77
+    assert len(lines) < 77, "the demo should stay short"
     assert [path for path in tmp_path.rglob("*") if not path.is_dir()] == [], "only the socket directory may remain"

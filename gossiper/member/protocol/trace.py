@@ -10,6 +10,7 @@ These rules hold:
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
@@ -134,4 +135,5 @@ def _format_members(count: int) -> str:
 
 def _shorten(text: str, characters_max: int = _TEXT_CHARACTERS_MAX) -> str:
     escaped = escape_unprintable(text[: characters_max + 1])
-    return escaped if len(escaped) <= characters_max else f"{escaped[:characters_max]}..."
+    short = escaped if len(escaped) <= characters_max else f"{escaped[:characters_max]}..."
+    return shlex.quote(short) if " " in short else short  # Otherwise it could pass for several fields.

@@ -109,7 +109,7 @@ class Demo:
         third.kill()
         self._started_nodes = (first, second)
 
-        self._start_step(f"Write while {third.name} is down")
+        self._start_step(f"Kill {third.name}, and write while it is down")
         self._write(second, "changing", self._build_changes())
         self._print(f"Two of the three replicas have the changes. {third.name} needs a repair.")
 
@@ -170,7 +170,7 @@ class Demo:
         return f"all replicas identical: {row_count:,} rows, {tombstone_count:,} tombstones, root hash {root}"
 
     def _show_exchange(self) -> None:
-        """Print a short exchange from the nodes' traces, with an Ack2 if possible. Each join has left one without."""
+        """Print a short exchange from the nodes' traces, which always include those of the joins."""
         exchanges = []
         for node, peer in permutations(self._nodes, 2):
             pattern = rf"{TRACE_LOGGER_NAME}: (.. {peer.peers} +(?:Syn|Ack).*\n)"
@@ -258,7 +258,7 @@ def _read_phi(client: NodeClient) -> list[PhiView]:
 
 
 def _rank_exchange(text: str) -> tuple[object, ...]:
-    """Return a sort key that puts first the shortest exchange in which all three messages have a part."""
+    """Return a sort key that puts first the shortest exchange that has an Ack2, and a value with its @version."""
     return text.count("\n") > _EXCHANGE_LINES_MAX, "Ack2" not in text, "@" not in text, len(text)
 
 

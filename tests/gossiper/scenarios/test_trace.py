@@ -65,14 +65,14 @@ def test_trace_is_bounded_escaped_and_without_payloads(caplog: pytest.LogCapture
         caplog.set_level(logging.DEBUG, LOGGER)
         await cluster.start_node()
         await asyncio.sleep(10)
-        await first.publish({f"key{number}": "\x1b[2J\n" * 20 for number in range(8)})
+        await first.publish({f"key{number}": "\x1b[2J a=\n" * 20 for number in range(8)})
         await first.broadcast("deploy", "confidential")
         await cluster.kill(others[0])
         await cluster.converged()
 
     lines = read_trace(caplog)
     assert all(line.isprintable() and len(line) < 400 and "confidential" not in line for line in lines)
-    for pattern in "Ack +and 2 more", r"Rumour state .*=\\x1b.* and \d+ more", "name=deploy", "Rumour down .*votes":
+    for pattern in "Ack +and 2 more", r"Rumour state .*='\\x1b.* and \d+ more", "name=deploy", "Rumour down .*votes":
         assert any(re.search(pattern, line) for line in lines), pattern
 
 

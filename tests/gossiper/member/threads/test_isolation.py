@@ -67,6 +67,21 @@ def blocked_logging() -> Iterator[None]:
         released.set()
 
 
+def test_debug_records_leave_room_for_a_warning(
+    member: Gossiper, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def log() -> None:
+        for level in [logging.DEBUG] * 50 + [logging.WARNING]:
+            logger.log(level, "at level %d", level)
+
+    monkeypatch.setattr(log_queue, "LOG_QUEUE_MAX", 20)
+    caplog.set_level(logging.DEBUG, "gossiper.test")
+    with blocked_logging():
+        assert completes_on_protocol_thread(log)
+    member.stop()
+    assert f"at level {logging.WARNING}" in caplog.text
+
+
 def test_blocked_logging_drops_and_counts_records(
     member: Gossiper, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
