@@ -60,6 +60,7 @@ TIMED: Final = (
 )
 NAMES: Final = SIMULATED + TIMED
 #: The stored run of ``digests`` covers more than its default, because it supplies Cassandra's figures without Java.
+#: The documents show ``spread`` with 1,000 members.
 ARGUMENTS: Final = {
     "digests": ("--all-tables", "--members=10,100,1000,10000", "--addresses=ipv4,ipv6,dns"),
     "spread": ("--large",),

@@ -6,8 +6,8 @@ Complete members run in virtual time, and a round is one gossip interval. A rand
 value. For exchanges alone, it changes ``LOAD``, which starts no rumour. The messages are the Syns, Acks, Ack2s and
 rumours that are sent until the last member has the change. Each figure is the median of the changes.
 
-The last table shows the effect of lost requests, among at most 100 members. ``Cassandra-style`` uses the same members,
-but gossips heartbeats in every round and starts no rumours.
+The last table shows the effect of lost requests, among at most 30 members, or 100 with ``--large``.
+``Cassandra-style`` uses the same members, but gossips heartbeats in every round and starts no rumours.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ VARIANTS: Final[dict[str, Json]] = {
     "Cassandra-style": {"failure_detection": "heartbeats"},
 }
 LOSS_RATES: Final = (0.0, 0.1)
-LOSS_MEMBERS_MAX: Final = 100
+LOSS_MEMBERS_MAX: Final = 30
+LARGE_LOSS_MEMBERS: Final = 100
 LOSS_CHANGES_MAX: Final = 30
 SETTLE_SECONDS: Final = 3.0
 
@@ -158,7 +159,7 @@ def main() -> None:
     for size in sizes:
         changes = options.changes if size < LARGE_MEMBERS else min(options.changes, LARGE_CHANGES_MAX)
         cases += run(measure_convergence(size, changes))
-    loss_members = min(sizes[-1], LOSS_MEMBERS_MAX)
+    loss_members = LARGE_LOSS_MEMBERS if options.large else min(sizes[-1], LOSS_MEMBERS_MAX)
     loss = compare_loss_rates(loss_members, min(LOSS_CHANGES_MAX, loss_members))
     if options.plots is not None:
         draw_spread(options.plots, cases)

@@ -102,11 +102,12 @@ def _format_conclusion(pairs: list[tuple[Json, Json]], case_count: int) -> str:
         ratios = sorted((x["gzip_bytes"] / y["bytes"], x["scenario"].lower(), x["members"]) for x, y in pairs)
         median_ratio = statistics.median(ratio for ratio, _, _ in ratios)
         worst_ratio, scenario, members = ratios[-1]
+        raw_wins = count_wins("bytes", "bytes")
         sentences += [
             f"gossiper sends fewer bytes in {count_wins('gzip_bytes', 'bytes')} of {len(pairs)} cases.",
             f"It sends a median of {median_ratio:.0%} of Cassandra's bytes,",
             f"and at worst {worst_ratio:.0%} ({scenario}, {members:,} members).",
-            f"It would win {count_wins('bytes', 'bytes')} cases if neither compressed,",
+            f"It would win {raw_wins} {'case' if raw_wins == 1 else 'cases'} if neither compressed,",
             f"and {count_wins('gzip_bytes', 'gzip_bytes')} if both did.",
         ]
     return " ".join(["Conclusion:", *sentences])

@@ -80,6 +80,8 @@ def draw_digests(path: Path, cases: list[Json]) -> None:
             _draw_lines(axes, series, suffix=", after gzip")
             _draw_lines(axes, group_by_peer(selected, "members", "bytes"), suffix=", before gzip", linestyle=":")
             _format_axes(axes, series, f"{scenario}\n({unit})", "Members", is_bytes=True)
+        # The figures of a small cluster would leave the shared axis with a single label.
+        figure.axes[0].set_ylim(top=max(1000, figure.axes[0].get_ylim()[1]))
         title = (
             "gossiper compresses large messages. Cassandra does not compress within a data center.\n"
             "With monitors, the default, heartbeats are streamed to one peer instead of gossiped."

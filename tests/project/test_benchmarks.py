@@ -189,6 +189,15 @@ def test_digests_without_java_show_marked_records_and_draw_a_plot(tmp_path: Path
     assert "recorded" in (tmp_path / "plot.svg").read_text()
 
 
+@pytest.mark.parametrize("members", [3, 4])
+def test_smallest_clusters_have_every_digest_scenario_and_a_plot(members: int, tmp_path: Path) -> None:
+    plot = tmp_path / "plot.svg"
+    output = run_digests_without_java(f"--members={members}", "--all-tables", "--json", f"--plot={plot}")
+    cases = json.loads(output)["cases"]
+    assert [case["members"] for case in cases] == [members] * 6 * len(MODES)
+    assert all(case["bytes"] > 0 and case["scenario"] in plot.read_text() for case in cases)
+
+
 def test_default_digests_fit_a_screen_and_conclude_from_their_figures() -> None:
     output = run_digests_without_java()
     assert len(output.splitlines()) <= 36
@@ -221,6 +230,7 @@ def test_dns_names_lose_to_cassandra_before_gzip() -> None:
     [
         "--members=ten",
         "--members=1",
+        "--members=2",
         "--change-seconds=0.5",
         "--value-bytes=0",
         "--value-bytes=16000 --members=2000",
@@ -349,6 +359,33 @@ def test_rumours_are_faster_than_digests() -> None:
     with imitate_cassandra("Cassandra-style"):
         digests = run_virtual(spread.measure(12, 3, **spread.VARIANTS["Cassandra-style"]))[0]
     assert max(rumours) < 0.2 < min(digests) < 10
+
+
+def test_fanout_of_two_takes_at_most_two_thirds_of_the_rounds() -> None:
+    async def measure_rounds(fanout: int) -> float:
+        async with spread.CountingCluster(fanout=fanout) as cluster:
+            await cluster.start(100)
+            return float((await cluster.measure_key("LOAD", 5))["rounds"])
+
+    assert run_virtual(measure_rounds(2)) <= 2 / 3 * run_virtual(measure_rounds(1))
+
+
+@pytest.mark.parametrize("members", [10, 100, 1000])
+def test_tuning_guide_quotes_the_stored_rounds(members: int) -> None:
+    cases = json.loads(RESULTS.read_text())["spread"]["cases"]
+    cells = [f"{case['rounds']:.1f}" for case in cases if case["members"] == members and case["method"] != "rumour"]
+    row = f"| {members:,} | {math.log2(members):.1f} | {' | '.join(cells)} |"
+    assert row in (ROOT / "docs" / "tuning.md").read_text()
+
+
+@pytest.mark.soak
+def test_spread_compares_the_methods_and_draws_both_plots(tmp_path: Path) -> None:
+    cases = run_benchmark("spread", "--members=10", f"--plots={tmp_path}")["cases"]
+    one, two, four, rumour = (case["rounds"] for case in cases)
+    assert one > two > four > rumour > 0
+    assert all(1 < case["messages_per_member"] < 20 for case in cases)
+    assert "log2 N" in (tmp_path / "spread-rounds.svg").read_text()
+    assert "fanout 4" in (tmp_path / "spread-informed.svg").read_text()
 
 
 def test_crash_is_detected_and_paused_members_are_not_convicted() -> None:
