@@ -104,7 +104,6 @@ class Demo:
         self._start_step(f"Phi accrual detector: {third.name} hangs")
         self._print("Phi stays near 0 during an acceptable pause of 3 s. The threshold is 8.")
         self._hang_until_convicted(third)
-        wait_until(lambda: first.alive_count() == second.alive_count() == 2, f"{third.name} is not DOWN")
         self._show_nodetool(first, "status")
         third.kill()
         self._started_nodes = (first, second)
@@ -184,25 +183,25 @@ class Demo:
     def _hang_until_convicted(self, hung: LocalNode) -> None:
         """Suspend a node, and print its phi, as ``nodetool failuredetector`` reports it, until it is marked down."""
         with ExitStack() as stack:
-            ports = [int(node.port) for node in self._nodes if node is not hung]
+            others = [node for node in self._nodes if node is not hung]
             clients = [
-                stack.enter_context(NodeClient("", port, _COMMAND_SECONDS_MAX, SecuritySettings())) for port in ports
+                stack.enter_context(NodeClient("", int(node.port), _COMMAND_SECONDS_MAX, SecuritySettings()))
+                for node in others
             ]
             # A node queries the watcher of each peer, so its report would be late if that is the hung one.
-            client = min(clients, key=lambda client: any(view.observer == hung.peers for view in _read_phi(client)))
+            client = min(
+                clients, key=lambda client: any(view.observer == hung.peers for view in _read_phi(client).values())
+            )
             hung.set_paused(is_paused=True)
             deadline, shown_level = time.monotonic() + _MARK_DOWN_SECONDS_MAX, -1
-            while time.monotonic() < deadline:
-                (view,) = (view for view in _read_phi(client) if view.endpoint == hung.peers)
-                reading = f"  silent for {view.silence_seconds:.2f} s: phi {view.phi:5.2f}"
-                if view.liveness == LIVENESS_DOWN:
-                    self._print(f"{reading}, convicted by its monitors")
-                    return
+            while (view := _read_phi(client)[hung.peers]).liveness != LIVENESS_DOWN and time.monotonic() < deadline:
                 if view.silence_seconds >= 1 and (level := bisect(_PHI_LEVELS, view.phi)) > shown_level:
                     shown_level = level
-                    self._print(reading)
+                    self._print(_format_phi(view))
                 time.sleep(_PHI_POLL_SECONDS)
-        raise DemoError(f"{hung.name} is not DOWN after {_MARK_DOWN_SECONDS_MAX:g} s")
+            # The report has the watcher's phi of the conviction only once both nodes have learned of that.
+            wait_until(lambda: all(node.alive_count() == 2 for node in others), f"{hung.name} is not DOWN")
+            self._print(f"{_format_phi(_read_phi(client)[hung.peers])}, convicted by its monitors")
 
     def _show_root_hashes(self, *, distinct_count: int) -> None:
         roots = self._fetch_root_hashes()
@@ -253,8 +252,12 @@ class Demo:
         self._console.print(text, soft_wrap=True)
 
 
-def _read_phi(client: NodeClient) -> list[PhiView]:
-    return list(client.query("GetFailureDetector").endpoints)
+def _read_phi(client: NodeClient) -> dict[str, PhiView]:
+    return {view.endpoint: view for view in client.query("GetFailureDetector").endpoints}
+
+
+def _format_phi(view: PhiView) -> str:
+    return f"  silent for {view.silence_seconds:.2f} s: phi {view.phi:5.2f}"
 
 
 def _rank_exchange(text: str) -> tuple[object, ...]:
