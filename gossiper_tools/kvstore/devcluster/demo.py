@@ -6,6 +6,10 @@ the check fails.
 
 from __future__ import annotations
 
+import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
+
+# isort: split
+
 import json
 import re
 import shutil
@@ -15,24 +19,25 @@ import tempfile
 import time
 import unicodedata
 from bisect import bisect
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from itertools import permutations
 from pathlib import Path
 from typing import Final
 
+import grpc
 from rich.console import Console
 from rich.progress import track
 
-from gossiper.v1.admin_pb2 import LIVENESS_DOWN, PhiView
+from gossiper.v1.admin_pb2 import LIVENESS_DOWN, GetFailureDetectorRequest, PhiView
+from gossiper.v1.admin_pb2_grpc import GossipAdminServiceStub
 from gossiper_tools.kvstore.client import Consistency, Mutation
 from gossiper_tools.kvstore.devcluster.children import ChildError, wait_until
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, call_until_signal, start_cluster, stop_cluster
 from gossiper_tools.kvstore.errors import KvStoreError
-from gossiper_tools.nodetool.connection import NodeClient
-from gossiper_tools.nodetool.errors import NodetoolError
 from peerkit.logs import TRACE_LOGGER_NAME
-from peerkit.tls.settings import SecuritySettings
+from peerkit.rpc.blocking_channel import open_blocking_channel
+from peerkit.tls.settings import SecuritySettings, load_credentials
 
 #: The number of rows changed while a node is down. Every sixth one is deleted, and the rest are overwritten.
 CHANGED_ROW_COUNT: Final = 600
@@ -184,10 +189,7 @@ class Demo:
         """Suspend a node, and print its phi, as ``nodetool failuredetector`` reports it, until it is marked down."""
         with ExitStack() as stack:
             others = [node for node in self._nodes if node is not hung]
-            clients = [
-                stack.enter_context(NodeClient("", int(node.port), _COMMAND_SECONDS_MAX, SecuritySettings()))
-                for node in others
-            ]
+            clients = [stack.enter_context(_connect(node)) for node in others]
             # A node queries the watcher of each peer, so its report would be late if that is the hung one.
             client = min(
                 clients, key=lambda client: any(view.observer == hung.peers for view in _read_phi(client).values())
@@ -252,8 +254,20 @@ class Demo:
         self._console.print(text, soft_wrap=True)
 
 
-def _read_phi(client: NodeClient) -> dict[str, PhiView]:
-    return {view.endpoint: view for view in client.query("GetFailureDetector").endpoints}
+@contextmanager
+def _connect(node: LocalNode) -> Iterator[GossipAdminServiceStub]:
+    """Provide a client of the admin service, because starting nodetool takes longer than the rise of phi."""
+    options = [("grpc.enable_http_proxy", 0)]
+    with closing(open_blocking_channel(node.peers, load_credentials(SecuritySettings()), options)) as channel:
+        try:
+            yield GossipAdminServiceStub(channel)
+        except grpc.RpcError as error:
+            raise DemoError(f"cannot read the failure detector: {error.details()}") from None
+
+
+def _read_phi(client: GossipAdminServiceStub) -> dict[str, PhiView]:
+    response = client.GetFailureDetector(GetFailureDetectorRequest(), timeout=_COMMAND_SECONDS_MAX)
+    return {view.endpoint: view for view in response.endpoints}
 
 
 def _format_phi(view: PhiView) -> str:
@@ -297,7 +311,7 @@ def run_demo(*, interval_seconds: float, rows: int) -> None:
     ]
     try:
         call_until_signal(Demo(console, nodes, build_unicode_rows(rows)).run)
-    except (KvStoreError, ChildError, NodetoolError) as error:
+    except (KvStoreError, ChildError) as error:
         stop_cluster(nodes)
         raise DemoError(f"{error}\nthe logs and data of the nodes are kept in {directory}") from None
     except BaseException:
