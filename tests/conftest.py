@@ -113,6 +113,11 @@ class NodeProcess(LocalNode):
         """Wait for the process to exit and return its status. The default timeout allows for slow machines."""
         return super().wait(seconds_max)
 
+    def signal(self, number: int) -> None:
+        """Send a signal to the process if it is running."""
+        if self.process is not None:
+            self.process.send_signal(number)
+
     def pause(self) -> None:
         """Suspend the process with SIGSTOP."""
         self.signal(signal.SIGSTOP)

@@ -15,6 +15,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final
 
+from peerkit.text import format_count
+
 #: The number of rows that may be absent by rule 3, if they are at most half of all. A tenth may always be absent.
 _ABSENT_ROWS_MAX: Final = 10
 
@@ -64,7 +66,7 @@ def find_fault(report: CopyReport, local: str, sources: Collection[str], get_sto
     merges, unreadable = report.merges, set(map(get_store, report.unreadable))
     missed = set(sources).difference(map(get_store, report.compared))
     if merges.rejected:
-        count = f"{'at least ' if missed else ''}{_format_rows(merges.rejected)}"
+        count = f"{'at least ' if missed else ''}{format_count(merges.rejected, 'row')}"
         return f"merge() of this store, {local}, has rejected {count}; correct it or its database, or roll back"
     if local in unreadable:
         return f"scan() of this store, {local}, fails; correct scan() or its database"
@@ -74,16 +76,12 @@ def find_fault(report: CopyReport, local: str, sources: Collection[str], get_sto
             "which gives up the rows that only it has"
         )
     if report.lacking_count and report.oversized:
-        source, count = min(map(get_store, report.oversized)), _format_rows(report.lacking_count)
+        source, count = min(map(get_store, report.oversized)), format_count(report.lacking_count, "row")
         return f"the store {source} cannot send {count}; shorten each key or value that is too large"
     if missed or report.lacking_count or not merges.is_checked:
         return f"the copy from the store {min(missed or sources)} did not finish; check that it is reachable"
     absent_max = max(merges.stored // 10, min(_ABSENT_ROWS_MAX, merges.stored // 2))
     if merges.outdated or merges.absent > absent_max:
-        count = _format_rows(merges.outdated + merges.absent)
+        count = format_count(merges.outdated + merges.absent, "row")
         return f"merge() of this store, {local}, has dropped {count}; it must commit each row, and scan() return it"
     return ""
-
-
-def _format_rows(count: int) -> str:
-    return "1 row" if count == 1 else f"{count:,} rows"

@@ -196,11 +196,13 @@ class RepairScheduler:
                 async with asyncio.timeout(self._schedule.check_interval_seconds):
                     await self._wakeup_event.wait()
 
-    async def _update_schedule(self) -> None:
+    async def _update_schedule(self) -> list[RangeSummary]:
+        """Fetch the histories of all replicas, update the schedule, and return the summaries of the local ranges."""
         local_endpoint = self._membership.local_endpoint
-        states = []
+        states, all_summaries = [], []
         for keyspace in self._service.keyspaces:
             summaries = await self._service.summarize(keyspace, ask_peers=True)
+            all_summaries += summaries
             repair_times = {summary.token_range: summary.repaired_at for summary in summaries}
             states += [
                 RangeState(
@@ -217,7 +219,9 @@ class RepairScheduler:
                 for local_range in self._membership.ranges(keyspace)
                 if local_range.primary == local_endpoint
             ]
-        self._schedule.observe(states, self._clock())
+        if self.is_running:
+            self._schedule.observe(states, self._clock())
+        return all_summaries
 
     async def _repair(self, due_ranges: list[RangeState]) -> None:
         """Repair the due ranges together, so that adjacent ranges with the same replicas share one round trip."""

@@ -41,6 +41,7 @@ from antientropy.replicator.status import SharedStatus
 from antientropy.stores.application import ApplicationStore
 from gossiper import AsyncGossiper, EndpointView, Gossiper
 from peerkit.rpc.admission import require_ready
+from peerkit.text import format_count
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -220,13 +221,14 @@ class ReplicatorService(RepairService):
     def _add_stores(self, keyspace: str, peers: Collection[str], result: RepairUpdate) -> RepairUpdate:
         """Return the last update with the number of stores that were compared, and the names of the omitted ones."""
         if result.state in {RepairState.COMPLETED, RepairState.PARTIAL}:
-            noun = "store" if result.store_count == 1 else "stores"
-            result = replace(result, message=f"{result.message}; {result.store_count} {noun} compared")
+            count = format_count(len(result.compared_endpoints), "store")
+            result = replace(result, message=f"{result.message}; {count} compared")
         stores = Stores(self._gossiper, keyspace)
         running = stores.list_peers().keys()
         omitted = {"stopped": stores.list_others(has_stopped).keys() - running, "newly started": running - peers}
         for kind, names in omitted.items():
             if names:
-                note = f"{len(names)} {kind} replica(s) not repaired: {', '.join(sorted(names)[:_STOPPED_NAMED_MAX])}"
+                count = format_count(len(names), f"{kind} replica")
+                note = f"{count} not repaired: {', '.join(sorted(names)[:_STOPPED_NAMED_MAX])}"
                 result = replace(result, message=f"{result.message}; {note}", notes=(*result.notes, note))
         return result

@@ -195,15 +195,15 @@ def load_recorded_cases(scenarios: list[Scenario], clusters: list[Cluster]) -> l
 
 
 def measure(clusters: list[Cluster], periods: list[int], titles: list[str]) -> Json:
-    """Return the ``cases`` of Cassandra and of gossiper's modes in ``titles``, and whether the former are recorded."""
+    """Return the ``cases`` of Cassandra and of gossiper's modes in ``titles``."""
     scenarios, cases = [*list_scenarios(periods), *MEMBERSHIP_SCENARIOS], list[Json]()
     for cluster, title in product(clusters, titles):
         cases += measure_gossiper(scenarios, cluster, title)
     with skip_if_unavailable(CASSANDRA):
         CASSANDRA.build()
         cases += [case for cluster in clusters for case in measure_cassandra(scenarios, cluster)]
-        return {"cases": cases, "is_cassandra_recorded": False}
-    return {"cases": cases + load_recorded_cases(scenarios, clusters), "is_cassandra_recorded": True}
+        return {"cases": cases}
+    return {"cases": cases + load_recorded_cases(scenarios, clusters)}
 
 
 def _parse_addresses(text: str) -> list[str]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
@@ -326,10 +325,12 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
     if shows_ages and explanation.reply_age_seconds is not None:
         yield "Last reply", _format_age(explanation.reply_age_seconds)
     failed_probes = _get_probes_since_reply(explanation)
-    failure_counts = Counter(probe.reason for probe in failed_probes if probe.kind == "unanswered")
-    if failure_counts:
-        failures = f"{_format_times(failure_counts.total())} ({', '.join(failure_counts)})"
-        yield "No reply", failures + _describe_indirect_probes(failed_probes)
+    if reasons := [probe.reason.replace("_", " ") for probe in failed_probes if probe.kind == "unanswered"]:
+        yield "Direct probes", f"{len(reasons)} failed ({', '.join(dict.fromkeys(reasons))})"
+        if relays := _list_peers(failed_probes, "relayed"):
+            yield "Indirect probes", f"reached by {_format_endpoints(relays)}"
+        elif relays := _list_peers(failed_probes, "asked"):
+            yield "Indirect probes", f"not reached by {_format_endpoints(relays)}"
     if shows_ages and (received_age_seconds := explanation.heartbeat_received_age_seconds) is not None:
         delay_seconds = (explanation.heartbeat_generated_age_seconds or 0.0) - received_age_seconds
         delay_text = f", when it was {format_duration(delay_seconds)} old" if delay_seconds > _FRESH_SECONDS else ""
@@ -370,14 +371,6 @@ def _get_probes_since_reply(explanation: Explanation) -> list[HistoryEntry]:
 
 def _list_peers(probes: Iterable[HistoryEntry], kind: str) -> list[str]:
     return list(dict.fromkeys(peer for probe in probes if probe.kind == kind for peer in probe.peers))
-
-
-def _describe_indirect_probes(probes: Sequence[HistoryEntry]) -> str:
-    """Return a clause that says which relays could or could not reach the endpoint, or "" if none were asked."""
-    if successful_relays := _list_peers(probes, "relayed"):
-        return f"; since the last reply, it was reached by {_format_endpoints(successful_relays)}"
-    relays = _list_peers(probes, "asked")
-    return f"; nor through {_format_endpoints(relays)}" if relays else ""
 
 
 def _build_phi_rows(explanation: Explanation, level: SuspicionLevel, width: int) -> Iterator[tuple[str, str]]:
@@ -471,10 +464,6 @@ def format_duration(seconds: float) -> str:
 
 def _format_age(seconds: float) -> str:
     return "just now" if seconds < 0.05 else f"{format_duration(seconds)} ago"
-
-
-def _format_times(count: int) -> str:
-    return "once" if count == 1 else f"{count} times"
 
 
 def _format_endpoints(endpoints: Iterable[str], observer: str = "") -> str:

@@ -40,7 +40,7 @@ from gossiper.explain.text import format_explanation
 from gossiper.member.gossiper import AsyncGossiper, Gossiper
 from gossiper.member.protocol.peer_views import collect_views
 from gossiper.member.protocol.reports import job_to_dict
-from gossiper.web.history import EventHistory
+from gossiper.web.history import INTERNAL_PREFIX, EventHistory
 from peerkit.http import SECURITY_HEADERS, RequestGuard, WebListener, respond, serve_metrics
 
 if TYPE_CHECKING:
@@ -230,7 +230,9 @@ class WebPage(RequestGuard):
                     "serving": view.serving,
                     "reason": view.health_reason,
                     "generation": view.generation,
-                    "values": dict(sorted(view.metadata.items())),
+                    "values": {
+                        key: view.metadata[key] for key in sorted(view.metadata) if not key.startswith(INTERNAL_PREFIX)
+                    },
                 }
                 for view in members
             ],

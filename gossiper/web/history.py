@@ -22,7 +22,7 @@ APPLICATION_EVENTS_MAX: Final = 50
 KEYS_PER_EVENT_MAX: Final = 8
 VALUE_CHARS_MAX: Final = 100
 #: The prefix of the keys that kvstore publishes for its own use.
-_INTERNAL_PREFIX: Final = "kvstore."
+INTERNAL_PREFIX: Final = "kvstore."
 
 
 class EventHistory:
@@ -60,7 +60,7 @@ class EventHistory:
 
 
 def _is_shown(key: str) -> bool:
-    return key == ApplicationState.HEALTH or (key[:1].islower() and not key.startswith(_INTERNAL_PREFIX))
+    return key == ApplicationState.HEALTH or (key[:1].islower() and not key.startswith(INTERNAL_PREFIX))
 
 
 def _truncate(value: str | None) -> str | None:

@@ -28,6 +28,7 @@ from gossiper_tools.kvstore.errors import InputError, KvStoreError
 from gossiper_tools.kvstore.jsonl import read_rows, row_to_json, split_into_batches
 from gossiper_tools.progress import ProgressDisplay
 from peerkit.system import sync_directory, sync_file
+from peerkit.text import format_count
 
 #: The path that stands for standard input or output.
 STANDARD_STREAM: Final = Path("-")
@@ -54,7 +55,7 @@ def write_backup(client: KeyValueClient, path: Path, display: ProgressDisplay) -
         for row_count, row in enumerate(client.scan(), 1):
             file.write(compressor.compress(json.dumps(row_to_json(row)).encode() + b"\n"))
             if row_count % _PROGRESS_ROWS == 0:
-                display.update("reading", token_of(row.key) / TOKEN_MAX, f"{row_count:,} rows", "")
+                display.update("reading", token_of(row.key) / TOKEN_MAX, format_count(row_count, "row"), "")
         file.write(compressor.flush())
         file.flush()
     return row_count
@@ -145,6 +146,6 @@ def _read_batches(file: IO[bytes], path: Path, display: ProgressDisplay, phase: 
             for batch in split_into_batches(read_rows(cast("IO[bytes]", lines), path)):
                 yield batch
                 row_count += len(batch)
-                display.update(phase, file.tell() / size_bytes, f"{row_count:,} rows", phase)
+                display.update(phase, file.tell() / size_bytes, format_count(row_count, "row"), phase)
     except (OSError, EOFError, zlib.error, InputError) as error:
         raise InputError(f"{path} is truncated or damaged: {error}") from None

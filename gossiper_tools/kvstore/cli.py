@@ -39,6 +39,7 @@ from peerkit.cli import (
 )
 from peerkit.settings import SettingsError
 from peerkit.signals import handle_stop_signals
+from peerkit.text import format_count
 
 if TYPE_CHECKING:
     from gossiper_tools.kvstore.client import KeyValueClient
@@ -351,7 +352,7 @@ def load(*, file: Path, node: str, timeout_seconds: float, output: str) -> None:
 
     with connect(node, timeout_seconds) as client:
         rows = load_file(client, file)
-    print_result(output, {"rows": rows}, f"{rows:,} rows")
+    print_result(output, {"rows": rows}, format_count(rows, "row"))
 
 
 @kvstore.command(
@@ -379,7 +380,7 @@ def backup(*, file: Path, node: str, timeout_seconds: float, output: str) -> Non
     ):
         rows = write_backup(client, file, display)
     with redirect_stdout(sys.stderr) if file == STANDARD_STREAM else nullcontext():
-        print_result(output, {"rows": rows}, f"Backed up {rows:,} rows")
+        print_result(output, {"rows": rows}, f"Backed up {format_count(rows, 'row')}")
 
 
 @kvstore.command(epilog=format_examples("kvstore restore monday.jsonl.gz", "kvstore restore monday.jsonl.gz --resume"))
@@ -401,7 +402,7 @@ def restore(*, file: Path, resume: bool, node: str, timeout_seconds: float, outp
         open_display(is_output_data=True) as display,
     ):
         rows = restore_backup(client, file, display, resume=resume)
-    print_result(output, {"rows": rows}, f"Restored {rows:,} rows")
+    print_result(output, {"rows": rows}, f"Restored {format_count(rows, 'row')}")
 
 
 @kvstore.command(epilog=format_examples("kvstore demo"))

@@ -18,6 +18,7 @@ from antientropy.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from gossiper_tools.kvstore.client import KeyValue, KeyValueClient, Mutation
 from gossiper_tools.kvstore.errors import InputError, KvStoreError
 from gossiper_tools.kvstore.limits import REQUEST_BYTES_MAX
+from peerkit.text import format_count
 
 #: The maximum length of an input line: the largest key and value with every byte escaped, plus the field names.
 _LINE_BYTES_MAX: Final = (VALUE_BYTES_MAX + KEY_BYTES_MAX) * 6 + 4096
@@ -63,7 +64,7 @@ def load_file(client: KeyValueClient, path: Path) -> int:
     except OSError as error:
         raise InputError(f"cannot read {path}: {error.strerror}") from None
     except KvStoreError as error:
-        raise type(error)(f"{error} ({rows_written:,} rows were written)", error.reason) from None
+        raise type(error)(f"{error} ({format_count(rows_written, 'row')} written)", error.reason) from None
     return rows_written
 
 

@@ -35,11 +35,6 @@ def to_single_line(text: str) -> str:
     return line if len(line) <= _LINE_LENGTH_MAX else line[:_LINE_LENGTH_MAX] + "..."
 
 
-def format_count(count: int, noun: str) -> str:
-    """Format a number with its noun, as in ``1 row`` or ``1,200 rows``."""
-    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
-
-
 def format_endpoints(endpoints: Sequence[str]) -> str:
     """Format the first few endpoints for an error message, followed by the number of those omitted."""
     remaining_count = len(endpoints) - _LISTED_ENDPOINTS_MAX

@@ -18,7 +18,7 @@ from gossiper_tools.nodetool.errors import (
     UnreachableError,
 )
 from gossiper_tools.nodetool.options import Options, connect, implied_flag, node_command
-from gossiper_tools.nodetool.render import format_bytes, format_count, to_single_line
+from gossiper_tools.nodetool.render import format_bytes, to_single_line
 from gossiper_tools.nodetool.repair_report import (
     FINAL_STATES,
     SHORT_ID_LENGTH,
@@ -28,6 +28,7 @@ from gossiper_tools.nodetool.repair_report import (
 )
 from gossiper_tools.progress import ProgressDisplay, format_percent, open_display
 from peerkit.cli import seconds, split_commas
+from peerkit.text import format_count
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import RepairUpdate

@@ -15,7 +15,6 @@ from gossiper_tools.nodetool.options import Options
 from gossiper_tools.nodetool.render import (
     address_sort_key,
     format_bytes,
-    format_count,
     format_field,
     format_table,
     get_enum_name,
@@ -25,6 +24,7 @@ from gossiper_tools.nodetool.render import (
 )
 from gossiper_tools.progress import format_percent
 from peerkit.logs import escape_unprintable
+from peerkit.text import format_count
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import (
@@ -341,7 +341,7 @@ def format_statistics(update: RepairUpdate, mode: str, *, verbose: bool) -> list
     def format_rows(count: int) -> str:
         if not _is_incomplete(update):
             return f"{count:,}"
-        return f"at least {count:,}" if count else "none counted"
+        return f"at least {count:,}" if count else "unknown, because the repair is incomplete"
 
     statistics, streams_rows, rows = update.statistics, mode in {"repair", "pull"}, []
     rows.append(("Rows that differed", format_rows(statistics.rows_differing)))
@@ -377,12 +377,13 @@ def _format_findings(update: RepairUpdate, *, verbose: bool) -> list[str]:
         count = len(blocks) if verbose else _FINDINGS_SHOWN_MAX
         shown_lines = [line for block in blocks[:count] for line in block]
         if len(blocks) > count:
-            shown_lines.append(f"{indent}... and {len(blocks) - count:,} more {noun}; use -v to show all")
+            rest = format_count(len(blocks) - count, f"more {noun}")
+            shown_lines.append(f"{indent}... and {rest}; use -v to show all")
         return shown_lines
 
     def list_ranges(ranges: Sequence[TokenRange], indent: str) -> list[str]:
         blocks = [[f"{indent}-st 0x{part.first:016x} -et 0x{part.last:016x}"] for part in ranges]
-        return abbreviate(blocks, indent, "ranges")
+        return abbreviate(blocks, indent, "range")
 
     lines = []
     if update.faults:
@@ -395,7 +396,7 @@ def _format_findings(update: RepairUpdate, *, verbose: bool) -> list[str]:
             else:
                 faults.append([reason, *list_ranges(ranges, "    ")])
             previous_ranges = ranges
-        lines += ["", "Faults:", *abbreviate(faults, "  ", "faults")]
+        lines += ["", "Faults:", *abbreviate(faults, "  ", "fault")]
     if update.unheld_ranges:
         lines += ["", "Skipped, because this node is not a replica:", *list_ranges(update.unheld_ranges, "  ")]
     if update.notes:
@@ -427,7 +428,7 @@ def format_repair_summary(update: RepairUpdate, mode: str, *, verbose: bool) -> 
         if mode in {"preview", "validate"} and state == "partial":
             lines.append("This result excludes the replicas and tokens that were skipped")
         elif mode in {"preview", "validate"} and update.notes:
-            lines.append("This result excludes what the notes above name")
+            lines.append("See the notes above for what this result does not cover")
         if update.HasField("selected_ratio") and update.selected_ratio < 1:
             lines += ["", _describe_selection(update.selected_ratio)]
     return "\n".join(lines)

@@ -14,7 +14,6 @@ from gossiper_tools.nodetool.errors import NodetoolError
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
     address_sort_key,
-    format_count,
     format_endpoints,
     format_field,
     format_table,
@@ -25,6 +24,7 @@ from gossiper_tools.nodetool.render import (
 from gossiper_tools.nodetool.repair_report import SHORT_ID_LENGTH, format_rough_duration
 from gossiper_tools.progress import format_percent
 from peerkit.logs import escape_unprintable
+from peerkit.text import format_count
 
 if TYPE_CHECKING:
     from gossiper_tools.kvstore.v1.admin_pb2 import (

@@ -20,7 +20,7 @@ from gossiper_tools.nodetool.errors import (
 )
 from gossiper_tools.nodetool.members import list_members
 from gossiper_tools.nodetool.options import PORT_DEFAULT, Options, connect, node_command
-from gossiper_tools.nodetool.render import format_count, format_endpoints, to_single_line
+from gossiper_tools.nodetool.render import format_endpoints, to_single_line
 from gossiper_tools.nodetool.ring import (
     describe_wait,
     format_adoption,
@@ -31,6 +31,7 @@ from gossiper_tools.nodetool.ring import (
 from gossiper_tools.progress import ProgressDisplay, open_display
 from peerkit.cli import seconds
 from peerkit.logs import escape_unprintable
+from peerkit.text import format_count
 
 if TYPE_CHECKING:
     from gossiper_tools.kvstore.v1.admin_pb2 import Handoff, HandoffUpdate

@@ -296,7 +296,7 @@ def test_broken_link_to_a_healthy_node_is_explained() -> None:
     explanation = explain_endpoint(cluster)
     assert explanation.reply_age_seconds is not None
     assert explanation.reply_age_seconds > 19
-    assert "reached by 10.0.0." in parse_rows(explanation)["No reply"]
+    assert parse_rows(explanation)["Indirect probes"].startswith("reached by 10.0.0.")
     assert not explanation.suspected_by
     with_probe_reply = replace(explanation, live_probe=ProbeResult(succeeded=True))
     assert "reply in time" in get_verdict(with_probe_reply)
@@ -304,7 +304,7 @@ def test_broken_link_to_a_healthy_node_is_explained() -> None:
     cluster.cut_links.clear()
     cluster.run(20)
     assert "is UP: it replied" in get_verdict(explain_endpoint(cluster))
-    assert "No reply" not in parse_rows(explain_endpoint(cluster))
+    assert "Direct probes" not in parse_rows(explain_endpoint(cluster))
 
 
 @pytest.mark.slow

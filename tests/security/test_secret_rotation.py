@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -85,7 +84,7 @@ def test_three_rolling_restarts_rotate_the_secret_under_load(
                 monkeypatch.setenv("GOSSIPER_SECRET", ",".join(secrets))
                 for node in nodes:
                     load.remove(node)
-                    node.signal(signal.SIGTERM)
+                    node.request_stop()
                     assert node.wait() == 0
                     wait_for_load()
                     node.start()

@@ -45,6 +45,7 @@ from antientropy.repair.membership import SelectedRange, describe_ring_change
 from antientropy.repair.models import RepairFault, RepairInfo, RepairState, RepairUpdate
 from antientropy.replica.scanned import ScannedReplica
 from antientropy.replica.watermarks import compute_repair_version
+from peerkit.text import format_count
 
 RepairedCallback = Callable[[Sequence[SelectedRange]], Awaitable[None]]
 """A coroutine function that receives ranges that are in sync on this node and on their ``peers``."""
@@ -61,6 +62,8 @@ _BACKOFF_BASE_SECONDS: Final = 0.5
 _BACKOFF_SECONDS_MAX: Final = 8.0
 #: How long a shared session waits for another repair. That usually ends sooner, or else holds only some of the ranges.
 _SHARED_WAIT_SECONDS: Final = 5.0
+#: The start of the first message of a repair.
+START_PREFIX: Final = "Starting "
 _PEER_DOWN_REASON: Final = "is down and was not repaired; start it and run the repair again"
 _LOST_REPLICAS_NOTE: Final = "some tokens have lost replicas, so the others may all lack rows"
 
@@ -540,19 +543,19 @@ class RepairCoordinator:
 
     def _format_totals(self) -> str:
         statistics = self.progress.statistics
-        differences_text = f"{statistics.rows_differing:,} row{'' if statistics.rows_differing == 1 else 's'} differed"
+        differed = f"{format_count(statistics.rows_differing, 'row')} differed"
         if self.context.options.mode is RepairMode.PREVIEW:
-            return f"{differences_text}, nothing was moved"
-        unit = "row copy" if statistics.rows_moved == 1 else "row copies"
-        # A replica that failed may have applied rows without acknowledging them.
-        qualifier = "at least " if self._failed_peers or self._faults else ""
-        return f"{differences_text}, {qualifier}{statistics.rows_moved:,} {unit} moved"
+            return f"{differed}, nothing was moved"
+        moved = "1 row copy moved" if statistics.rows_moved == 1 else f"{statistics.rows_moved:,} row copies moved"
+        if self._failed_peers or self._faults:  # A replica may have applied rows without acknowledging them.
+            moved = f"at least {moved}" if statistics.rows_moved else "no transfer was confirmed"
+        return f"{differed}, {moved}"
 
 
 def describe_start(keyspace: str, mode: RepairMode, node_count: int) -> str:
     """Return the first message of a repair."""
     operation = "preview" if mode is RepairMode.PREVIEW else "repair"
-    return f"Starting {operation} of keyspace {keyspace} on {node_count} node{'' if node_count == 1 else 's'}"
+    return f"{START_PREFIX}{operation} of keyspace {keyspace} on {format_count(node_count, 'node')}"
 
 
 def _group_ranges(results: Sequence[ValidatedRange]) -> list[_Group]:

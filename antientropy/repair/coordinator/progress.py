@@ -16,6 +16,7 @@ from antientropy.limits import DETAIL_LINES_MAX, UPDATES_QUEUED_MAX
 from antientropy.repair.models import FlowPreview, RepairState, RepairStatistics, RepairUpdate
 from antientropy.repair.rpc.codec import CallTrace
 from peerkit.logs import get_logger
+from peerkit.text import format_count
 
 logger = get_logger(__name__)
 
@@ -209,7 +210,7 @@ class RepairProgress:
         if self._is_tracing:
             self.report(
                 f"{call.method} to {call.endpoint}: {call.find_bytes} bytes, {call.row_bytes} bytes of rows, "
-                f"{call.seconds * 1000:.1f} ms, {call.attempts} attempt{'s' if call.attempts > 1 else ''}",
+                f"{call.seconds * 1000:.1f} ms, {format_count(call.attempts, 'attempt')}",
                 trace=True,
             )
 

@@ -28,6 +28,7 @@ from antientropy.stores.application import SCAN_ERROR_PREFIX
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import escape_unprintable
 from peerkit.tasks import run_to_completion
+from peerkit.text import format_count
 
 #: The start of the message of a repair that waits for its turn. Another message follows when the wait is over.
 TURN_WAIT_PREFIX: Final = "Waiting for a turn: "
@@ -128,7 +129,7 @@ class ScanClient:
                     )
                 if clock() - reported_at >= REPORT_INTERVAL_SECONDS:
                     reported_at = clock()
-                    self._progress.report(f"Waiting: {endpoint} has scanned {rows_read:,} rows")
+                    self._progress.report(f"Waiting: {endpoint} has scanned {format_count(rows_read, 'row')}")
         except PeerError as error:
             return error.detail
         if response.error.startswith(SCAN_ERROR_PREFIX):

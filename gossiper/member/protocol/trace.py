@@ -27,6 +27,7 @@ from gossiper.core.model.messages import (
     VersionedValue,
 )
 from peerkit.logs import TRACE_LOGGER_NAME, escape_unprintable, get_logger
+from peerkit.text import format_count
 
 logger = get_logger(TRACE_LOGGER_NAME)
 T = TypeVar("T")
@@ -71,8 +72,10 @@ def format_message(message: object) -> list[str]:
 
 def _format_syn(syn: GossipDigestSyn) -> list[str]:
     if syn.digests is not None:
-        return [f"digests of {_format_members(len(syn.digests))}", *_format_entries(syn.digests, _format_digest)]
-    form = f"versions of {_format_members(len(syn.versions))}" if syn.versions else f"checksum {syn.checksum:016x}"
+        return [f"digests of {format_count(len(syn.digests), 'member')}", *_format_entries(syn.digests, _format_digest)]
+    form = (
+        f"versions of {format_count(len(syn.versions), 'member')}" if syn.versions else f"checksum {syn.checksum:016x}"
+    )
     return [f"{form}, with heartbeats" if syn.heartbeats else form]
 
 
@@ -127,10 +130,6 @@ def _format_conviction(conviction: Conviction) -> str:
 
 def _format_event(event: UserEvent) -> str:
     return f"{_format_subject('event', event)}  name={_shorten(event.name)} payload_bytes={len(event.payload)}"
-
-
-def _format_members(count: int) -> str:
-    return "1 member" if count == 1 else f"{count:,} members"
 
 
 def _shorten(text: str, characters_max: int = _TEXT_CHARACTERS_MAX) -> str:

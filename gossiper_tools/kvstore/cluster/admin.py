@@ -300,21 +300,20 @@ async def build_repair_overview(
 
     The result lists the running repairs, or the most recent one if none is running. Running ``cluster_repairs``, which
     have several coordinators, are listed instead of the local ones. Fetching the histories of the other replicas takes
-    up to four seconds. All times are in seconds since the epoch.
+    up to two seconds. All times are in seconds since the epoch.
     """
-    await scheduler.refresh()  # Its periodic check can be 30 s older than the ring.
-    ranges: list[dict[str, object]] = []
+    # The scheduler's periodic check can be 30 s older than the ring.
+    summaries = await scheduler._update_schedule()  # noqa: SLF001 - internal to the library
     waits_for = {(entry.keyspace, entry.token_range): entry.waits_for for entry in scheduler.status().ranges}
-    for keyspace in service.keyspaces:
-        ranges += [
-            {
-                "repaired_at": entry.repaired_at,
-                "due_at": entry.due_at,
-                "stalled": entry.stalled,
-                "waits_for": waits_for.get((keyspace, entry.token_range), ()),
-            }
-            for entry in scheduler.annotate(await service.summarize(keyspace, ask_peers=True))
-        ]
+    ranges: list[dict[str, object]] = [
+        {
+            "repaired_at": entry.repaired_at,
+            "due_at": entry.due_at,
+            "stalled": entry.stalled,
+            "waits_for": waits_for.get((entry.keyspace, entry.token_range), ()),
+        }
+        for entry in scheduler.annotate(summaries)
+    ]
     repairs = cluster_repairs or await service.active_repairs() or await service.history(1)
     return {"ranges": ranges, "repairs": [_describe_repair(repair) for repair in repairs]}
 

@@ -22,7 +22,7 @@ from antientropy.core.rows import KeyBudget
 from antientropy.core.tokens import BUCKET_BITS, TOKEN_BITS, TokenRange, clip_ranges, compute_token_ratio, subtract
 from antientropy.errors import RepairError, StoreError
 from antientropy.repair.admin import encode_report
-from antientropy.repair.coordinator.coordinator import describe_start
+from antientropy.repair.coordinator.coordinator import START_PREFIX, describe_start
 from antientropy.repair.membership import ReplicatedRange, SelectedRange, get_aliases, select_ranges
 from antientropy.repair.models import RepairFault, RepairInfo, RepairOptions, RepairState, RepairStatistics
 from antientropy.repair.service import RepairService
@@ -31,6 +31,7 @@ from antientropy.v1 import admin_pb2_grpc
 from gossiper_tools.kvstore.cluster.core.placement import PARTITION_RANGES
 from gossiper_tools.kvstore.cluster.core.roster import HOLDING_STATES, LISTED_STATES, Roster
 from peerkit.rpc.channels import Channels
+from peerkit.text import format_count
 
 #: The interval at which the coordinator of a part is checked. A healthy one may send no update for a long time.
 _LIVENESS_POLL_SECONDS: Final = 0.5
@@ -253,8 +254,11 @@ class ClusterRepair:
         state = _STATES.get(update.state, self._state)
         # The last message of a part would read as the outcome of the whole repair.
         if not state.is_final:
-            self._state = state
-            self._publish(self._build_update(update.message, trace=update.trace))
+            self._state, message = state, update.message
+            if message.startswith(START_PREFIX):  # It would read as the start of another repair.
+                count = format_count(len(self._assignment.parts[coordinator]), "partition")
+                message = f"{coordinator} coordinates {count}"
+            self._publish(self._build_update(message, trace=update.trace))
 
     def _publish(self, update: pb.RepairUpdate) -> None:
         if self._updates.full():

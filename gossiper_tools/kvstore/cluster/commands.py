@@ -22,6 +22,7 @@ from gossiper_tools.kvstore.cluster.handoff import Handoff
 from gossiper_tools.kvstore.cluster.ring import REMOVED_MESSAGE, Ring
 from gossiper_tools.kvstore.errors import ClusterError
 from peerkit.logs import get_logger
+from peerkit.text import format_count
 
 if TYPE_CHECKING:
     from gossiper.admin import Application
@@ -255,7 +256,9 @@ class Commands:
                     "finished; see nodetool netstats"
                 )
             if factor not in roster.factors and factor > (count := len(roster.staying_members)):
-                raise ClusterError(f"cannot keep {factor} copies of each row on {count} nodes; add nodes first")
+                raise ClusterError(
+                    f"cannot keep {factor} copies of each row on {format_count(count, 'node')}; add nodes first"
+                )
             logger.info("changing the replication factor from %d to %d", roster.replication_factor, factor)
             return replace(roster, replication_factor=factor, factor_sequence=roster.factor_sequence + 1)
 

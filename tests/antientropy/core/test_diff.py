@@ -54,7 +54,8 @@ class Replica:
         tree = HashTree.build(self.all_rows, self.depth)
         self.tree = tree.copy_tokens(self.tokens)
         self.tree.trim(self.tokens, self.read(self.tokens.find_edges(tree.depth)))
-        bank = SketchBank.build(self.all_rows, self.epoch)
+        bank = SketchBank(self.epoch)
+        bank.apply_changes(self.all_rows.tokens, self.all_rows.versions, None)
         self.sketch = bank.copy_tokens(self.tokens)
         self.sketch.trim(self.tokens, self.read(self.tokens.find_edges(BUCKET_LEVEL)))
 

@@ -25,6 +25,12 @@ from antientropy.core.sketch import (
 from antientropy.core.tokens import ALL_TOKENS, BUCKET_LEVEL, TokenRange, TokenSet, bucket_of, find_edges
 
 
+def build_bank(rows: RowDigests, epoch: int) -> SketchBank:
+    bank = SketchBank(epoch)
+    bank.apply_changes(rows.tokens, rows.versions, None)
+    return bank
+
+
 def make_rows(count: int, seed: int = 1, *, first: int = 0, last: int = 2**64 - 1) -> RowDigests:
     rng = np.random.default_rng(seed)
     tokens = np.sort(rng.integers(first, last, count, dtype=np.uint64, endpoint=True))
@@ -65,7 +71,7 @@ def test_walk_all_matches_walk(items: int) -> None:
 
 def test_bank_is_independent_of_how_it_was_built() -> None:
     rows = make_rows(3_000)
-    reference = SketchBank.build(rows, 7)
+    reference = build_bank(rows, 7)
     incremental = SketchBank(7)
     order = np.random.default_rng(3).permutation(3_000)
     for start in range(0, 3_000, 700):
@@ -79,14 +85,14 @@ def test_bank_is_independent_of_how_it_was_built() -> None:
     extended.apply_changes(extra.tokens, extra.versions, np.full(500, -1, np.int8))
     assert extended.equals(reference)
     assert incremental.equals(reference)
-    assert not SketchBank.build(rows, 8).equals(reference)
+    assert not build_bank(rows, 8).equals(reference)
 
 
 @given(st.lists(st.tuples(st.sampled_from(["copy", "write", "drop"]), st.integers(0, 255)), max_size=12))
 @example([("copy", 255), ("drop", 0), ("write", 2)])  # A partial copy that has outlived its original.
 @settings(max_examples=scale_for_soak(30), deadline=None)
 def test_write_reaches_no_other_copy_of_a_bank(steps: list[tuple[str, int]]) -> None:
-    banks, contents = [SketchBank.build(make_rows(20), 1)], [make_rows(20)]
+    banks, contents = [build_bank(make_rows(20), 1)], [make_rows(20)]
     for action, number in steps:
         chosen = number % len(banks)
         if action == "copy":
@@ -101,7 +107,7 @@ def test_write_reaches_no_other_copy_of_a_bank(steps: list[tuple[str, int]]) -> 
             del banks[chosen], contents[chosen]
     query = 0, indices(0), indices(0), indices(8)
     for bank, rows in zip(banks, contents, strict=True):
-        assert bank.symbols(*query).equals(SketchBank.build(rows, 1).symbols(*query))
+        assert bank.symbols(*query).equals(build_bank(rows, 1).symbols(*query))
 
 
 def test_copy_that_is_only_read_takes_no_memory_for_symbols() -> None:
@@ -119,7 +125,7 @@ def test_copy_that_is_only_read_takes_no_memory_for_symbols() -> None:
 @pytest.mark.parametrize("bits", range(9))
 def test_precomputed_symbols_of_a_node_match_its_rows(bits: int) -> None:
     rows = make_rows(2_000)
-    bank = SketchBank.build(rows, 1)
+    bank = build_bank(rows, 1)
     nodes = np.unique(np.random.default_rng(bits).integers(0, 1 << bits, 5))
     groups = (bucket_of(rows.tokens) >> (8 - bits)).astype(np.int64)
     keep = np.isin(groups, nodes)
@@ -165,11 +171,11 @@ def test_restricted_bank_equals_bank_built_from_rows_in_range(one: int, other: i
     def select_rows(part: TokenRange) -> RowDigests:
         return rows.take((rows.tokens >= np.uint64(part.first)) & (rows.tokens <= np.uint64(part.last)))
 
-    bank = SketchBank.build(rows, 1)
+    bank = build_bank(rows, 1)
     restricted = bank.copy_tokens(TokenSet.of(token_range))
     restricted.trim(TokenSet.of(token_range), RowDigests.concatenate([select_rows(part) for part in edges]))
-    assert restricted.equals(SketchBank.build(select_rows(token_range), 1))
-    assert bank.equals(SketchBank.build(rows, 1))
+    assert restricted.equals(build_bank(select_rows(token_range), 1))
+    assert bank.equals(build_bank(rows, 1))
 
 
 @pytest.mark.slow

@@ -83,6 +83,7 @@ def test_five_members_and_the_repair_fit_a_laptop_and_no_next_repair_is_announce
                 expect(element).to_be_in_viewport(ratio=0.99)
 
         expect_no_scrolling()
+        expect(page.locator("#members")).not_to_contain_text("kvstore.roster")
         port = cluster["nodes"][0]["peers"].rpartition(":")[2]
         subprocess.run([sys.executable, "-m", "gossiper_tools.nodetool", "-p", port, "repair"], check=True, timeout=120)
         expect(repair).to_contain_text(re.compile(r"Last repair.*completed.*All \d+ ranges", re.DOTALL))

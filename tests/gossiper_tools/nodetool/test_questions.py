@@ -7,6 +7,7 @@ import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
+from unittest.mock import DEFAULT, patch
 
 import pytest
 from commands import run_nodetool
@@ -84,7 +85,15 @@ async def test_wait_alive_waits_for_a_node_that_gossips_but_has_not_opened_its_s
 
 async def test_page_has_the_schedule_of_a_node_that_has_just_received_its_ranges(nodes: InProcessNodes) -> None:
     for node in await nodes.start_cluster("a", "b", "c"):
-        overview = await build_repair_overview(node.sharded.repair_service, node.sharded.scheduler, ())
+        service, callers = node.sharded.repair_service, list[object]()
+
+        def record(*_: object, callers: list[object] = callers, **__: object) -> object:
+            callers.append(asyncio.current_task())
+            return DEFAULT
+
+        with patch.object(service, "summarize", wraps=service.summarize, side_effect=record):
+            overview = await build_repair_overview(service, node.sharded.scheduler, ())
+        assert callers.count(asyncio.current_task()) == 1, "the histories are fetched once"
         assert any(entry["due_at"] for entry in overview["ranges"])
 
 
@@ -97,7 +106,7 @@ async def test_keys_are_listed_and_one_repair_is_one_row(nodes: InProcessNodes, 
     assert sorted(key for flow in flows for key in flow["first_keys"] + flow["further_keys"]) == sorted(keys)
     assert {(len(flow["first_keys"]), flow["unlisted_count"]) for flow in flows} == {(10, 0)}
     text = (await nodes.nodetool(a, "repair", "--preview", "-v")).out
-    assert ("Starting preview" in text, all(f"{key}\n" in text for key in keys)) == (True, True)
+    assert (text.count("Starting preview"), all(f"{key}\n" in text for key in keys)) == (1, True)
 
     remote_key = next(key for key in keys if a.gossiper.endpoint not in a.sharded.replicas(key.encode()))
     for arguments, status in (["--preview", "--exit-code"], 3), ([], 0), (["--preview", "--exit-code"], 0):

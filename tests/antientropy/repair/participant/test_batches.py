@@ -69,7 +69,7 @@ async def test_each_range_gets_its_own_outcome_and_only_agreed_ones_are_joined(p
         make_validate_range(remote.root(QUARTERS[2]), REPLICAS[:2], QUARTERS[2]),
         make_validate_range(remote.root(QUARTERS[3]), REPLICAS, QUARTERS[3]),
     ) == [Response.OUTCOME_EQUAL, Response.OUTCOME_UNEQUAL, Response.OUTCOME_DISPUTED, Response.OUTCOME_NOT_HELD]
-    assert remote.service.session_count == 0
+    assert len(remote.service._registry.sessions) == 0
     assert read_quarters(remote) == [(AS_OF, 0, 0)] * 2 + [(0, 0, 0)] * 2
     await send_raw_request(
         peers, remote, "Confirm", make_confirm_request(*QUARTERS[::2], purge_version=encode_version(7))
