@@ -1,0 +1,139 @@
+"""The rules of the replicator's repair service: which members participate, and what it records and reports."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from commands import run_nodetool
+from replicated_dicts import HOUR, Store, fail, in_cluster, list_workers, number_rows
+
+from antientropy import RepairOptions, RepairState
+from antientropy.errors import RepairRequestError, ServiceStoppedError
+from antientropy.replicator.service import ReplicatorService
+from antientropy.replicator.triggers import finish_repair
+from gossiper import AsyncGossiper
+from gossiper.testing import MemoryCluster
+
+
+def get_service(store: Store) -> ReplicatorService:
+    return store.replicator._keyspaces.get_service()
+
+
+async def start_workers(cluster: MemoryCluster, *counts: int) -> list[Store]:
+    """Start a store without automatic repairs for each number of workers. No two workers have the same age."""
+    stores = [Store({}, name=f"db{number}") for number in range(len(counts))]
+    for store, count in zip(stores, counts, strict=True):
+        for _ in range(count):
+            await cluster.start_node(setup=store.attach)
+            await asyncio.sleep(1)
+    await cluster.converged()
+    return stores
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_repair_is_repeated_with_an_older_worker_and_the_same_stores(is_named: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, c = await start_workers(cluster, 1, 1, 3)
+        oldest, middle, youngest = list_workers(cluster, c)
+        await cluster.kill(middle if is_named else youngest)
+        options = RepairOptions(peers=(middle.endpoint,) if is_named else ())
+        result = await finish_repair(get_service(a).repair("kv", options))
+        expected = [a.member, oldest] if is_named else [a.member, b.member, middle]
+        assert result.state is RepairState.COMPLETED
+        assert set(result.compared_endpoints) == {member.endpoint for member in expected}
+
+
+@pytest.mark.parametrize("fault", ["crash", "error"])
+def test_attempt_needs_a_retry_unless_it_lacks_only_crashed_stores(fault: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start_workers(cluster, 1, 1 if fault == "crash" else 2)
+        b.scan = fail
+        await cluster.kill(b.member)
+        await cluster.converged()
+        await a.repair(RepairState.FAILED)
+        assert get_service(a).statuses["kv"].status.is_owed is (fault == "error")
+        assert (await get_service(a).summarize("kv"))[0].incomplete
+
+
+@pytest.mark.parametrize("fault", ["only worker is unreachable", "store fails", "crash is known"])
+def test_repair_is_not_repeated_needlessly(fault: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, _, b = await start_workers(cluster, 1, 1, 1 if fault == "only worker is unreachable" else 2)
+        if fault == "store fails":
+            b.scan = fail
+        elif fault == "crash is known":
+            await cluster.kill(b.member)
+            await cluster.converged()
+        else:
+            cluster.network.cut(a.member.endpoint, b.member.endpoint)
+        assert len({update.repair_id async for update in get_service(a).repair("kv")}) == 1
+
+
+def test_stopped_store_is_named_and_holds_no_rows() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start_workers(cluster, 2, 1)
+        await cluster.stop(b.member)
+        result = await a.repair()
+        note = result.notes[-1]
+        assert ("db1" in note, note in result.message, "1 store" in result.message) == (True, True, True)
+        description = await get_service(a).describe("kv")
+        assert description.held_ratios == {worker.endpoint: 1 for worker in list_workers(cluster, a)}
+
+
+def test_summary_has_the_time_of_the_last_and_the_next_repair_and_no_purge() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a = Store({}, HOUR)
+        await cluster.start_node(setup=a.attach)
+        await a.repair()
+        service = get_service(a)
+        (summary,) = await service.summarize("kv")
+        assert summary.repaired_at == pytest.approx(cluster.clocks[a.member.endpoint].now().wall, abs=1)
+        assert summary.due_at == pytest.approx(service.clock() + HOUR, abs=60)
+        assert (summary.purged_version, summary.incomplete) == (0, False)
+
+
+def test_rejected_repair_gives_the_reason() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), b = await start_workers(cluster, 1), Store({})
+        service = get_service(a)
+        with pytest.raises(RepairRequestError, match="kv"):
+            await anext(service.repair("kv", RepairOptions(peers=("10.0.0.9:7000",))))
+        await cluster.stop(a.member)
+        with pytest.raises(ServiceStoppedError):
+            await anext(service.repair("kv"))
+        await cluster.start_node(setup=b.attach, seeds=(a.member.endpoint,), wait=False)
+        with pytest.raises(RepairRequestError, match="join"):
+            await b.repair()
+
+
+def test_simulated_repair_is_reproducible() -> None:
+    repair_ids = set()
+
+    async def repair(cluster: MemoryCluster) -> None:
+        (a,) = await start_workers(cluster, 1)
+        repair_ids.add((await a.repair()).repair_id)
+
+    in_cluster(repair)
+    in_cluster(repair)
+    assert len(repair_ids) == 1
+
+
+@pytest.mark.slow
+async def test_port_of_the_gossiper_serves_nodetool_and_peers(capsys: pytest.CaptureFixture[str]) -> None:
+    a, b = Store(number_rows(1)), Store({})
+    a.attach(AsyncGossiper("test", listen="127.0.0.1:0", interval_seconds=0.1))
+    async with a.member:
+        b.attach(AsyncGossiper("test", listen="127.0.0.1:0", interval_seconds=0.1, seeds=[a.member.endpoint]))
+        async with b.member:
+            await b.member.wait_joined()
+            port = b.member.endpoint.rpartition(":")[2]
+            await run_nodetool(capsys, "status", "--wait-alive", "2", port=port)
+            result = await run_nodetool(capsys, "repair", port=port)
+            assert b.rows == number_rows(1), result
