@@ -7,9 +7,10 @@ import gc
 import os
 import tracemalloc
 from typing import Any
+from unittest import mock
 
 import pytest
-from replicated_dicts import HOUR, Rows, Store, count_scans, fail, in_cluster, start, start_settled
+from replicated_dicts import HOUR, Rows, SlowStore, Store, count_scans, fail, in_cluster, start, start_settled
 
 from antientropy import VALUE_BYTES_MAX, AsyncReplicator, Replicator
 from gossiper import AsyncGossiper, Gossiper, LifecycleError, RemoteError
@@ -259,3 +260,35 @@ def test_rejected_row_counts_as_a_miss_and_is_logged_by_the_library(caplog: pyte
         assert count_misses(a) == 1
         (record,) = (record for record in caplog.records if "has rejected the key" in record.message)
         assert record.name == "antientropy.replicator.pushes"
+
+
+def test_retries_of_the_same_rows_count_as_one_miss() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {}, {})
+        b.merge = fail
+        a.replicator.push((key, 1, "v") for key in range(3))
+        await asyncio.sleep(8)
+        assert count_misses(a) == 1
+
+
+def test_new_worker_does_not_make_a_slow_store_merge_rows_again() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), slow = await start(cluster, {}), SlowStore({}, name="db")
+        slow.merge_seconds = 5
+        await cluster.start_node(setup=slow.attach)
+        a.put("key")
+        await cluster.start_node(setup=slow.attach)
+        await asyncio.sleep(12)
+        assert slow.received == ["key"]
+
+
+def test_burst_of_writes_wakes_the_event_loop_once() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), loop = await start(cluster, {}), asyncio.get_running_loop()
+        with mock.patch.object(loop, "call_soon_threadsafe", wraps=loop.call_soon_threadsafe) as wake:
+            for key in range(10):
+                a.put(key)
+        assert wake.call_count <= 1

@@ -7,7 +7,7 @@ import math
 import pytest
 from state_driver import GENERATION, A, B, StateDriver
 
-from gossiper.core.lifecycle.phases import Lifecycle, Phase, Progress
+from gossiper.core.lifecycle.phases import LOCAL_ALONE_INTERVALS, Lifecycle, Phase, Progress
 from gossiper.core.state.local import LocalEndpoint
 
 
@@ -110,3 +110,31 @@ def test_joining_node_is_reachable_until_its_conviction_stands() -> None:
     node.table.set_verdict(node.table.local, 2)
     assert node.lifecycle.is_reachable
     assert (node.wait_for(Phase.MEMBER), node.lifecycle.is_reachable) == (math.inf, False)
+
+
+def test_node_is_searching_until_it_has_joined_but_not_while_it_is_isolated() -> None:
+    assert Node().lifecycle.is_searching
+    node = Node().join()
+    node.advance(100)
+    assert node.lifecycle.is_searching
+    node.lifecycle.record_exchange(is_complete=True)
+    assert (node.wait_for(Phase.MEMBER), node.lifecycle.is_searching) == (0, False)
+    node.table.set_verdict(node.table.local, 2)
+    assert node.wait_for(Phase.ISOLATED) < math.inf
+    assert not node.lifecycle.is_searching
+
+
+@pytest.mark.parametrize(("seconds", "is_only_seed"), [(1, False), (0, True)])
+def test_new_member_is_searching_until_others_had_time_to_find_it(seconds: int, *, is_only_seed: bool) -> None:
+    node = Node()
+    node.lifecycle.start(seconds, is_only_seed=is_only_seed)
+    node.advance(2 * LOCAL_ALONE_INTERVALS - 1)
+    assert (node.wait_for(Phase.MEMBER), node.lifecycle.is_searching) == (0, True)
+    node.advance(1)
+    assert not node.lifecycle.is_searching
+
+
+def test_first_process_on_a_laptop_does_not_search() -> None:
+    lifecycle = Node().lifecycle
+    lifecycle.start(0.0)
+    assert not lifecycle.is_searching
