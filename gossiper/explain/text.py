@@ -317,10 +317,8 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
     if explanation.reason in _GONE_REASONS:
         return
     if explanation.live_probe is not None:
-        yield (
-            "Live probe",
-            "replied" if explanation.live_probe.succeeded else f"no reply ({explanation.live_probe.reason})",
-        )
+        reason = explanation.live_probe.reason.removeprefix(f"{CONNECTION_REFUSED}: ")  # Its detail says the same.
+        yield "Live probe", "replied" if explanation.live_probe.succeeded else f"no reply ({reason})"
     shows_ages = not _is_left_to_monitors(explanation)
     if shows_ages and explanation.reply_age_seconds is not None:
         yield "Last reply", _format_age(explanation.reply_age_seconds)

@@ -341,7 +341,7 @@ def format_statistics(update: RepairUpdate, mode: str, *, verbose: bool) -> list
     def format_rows(count: int) -> str:
         if not _is_incomplete(update):
             return f"{count:,}"
-        return f"at least {count:,}" if count else "unknown, because the repair is incomplete"
+        return f"at least {count:,}" if count else "unknown"
 
     statistics, streams_rows, rows = update.statistics, mode in {"repair", "pull"}, []
     rows.append(("Rows that differed", format_rows(statistics.rows_differing)))

@@ -544,6 +544,8 @@ class RepairCoordinator:
     def _format_totals(self) -> str:
         statistics = self.progress.statistics
         differed = f"{format_count(statistics.rows_differing, 'row')} differed"
+        if self._failed_peers:
+            differed += " among the replicas that were compared"
         if self.context.options.mode is RepairMode.PREVIEW:
             return f"{differed}, nothing was moved"
         moved = "1 row copy moved" if statistics.rows_moved == 1 else f"{statistics.rows_moved:,} row copies moved"

@@ -87,7 +87,8 @@ class Commands:
                     await self._ring.wait_for_change(self._gossiper.config.interval_seconds)
         except TimeoutError:
             status = self._handoff.status()
-            reason = status.blocker or f"{status.incoming + status.outgoing} partitions are still being handed off"
+            count = format_count(status.incoming + status.outgoing, "partition")
+            reason = status.blocker or f"{count} must still be handed off"
             raise ClusterError(f"timed out after {timeout_seconds:g} s: {reason}") from None
 
     # --- leaving ---
@@ -121,14 +122,15 @@ class Commands:
         required = self._ring.roster.replication_factor
         if not others:
             raise ClusterError("cannot decommission the last node of the cluster that is up")
+        remaining = format_count(len(others), "live node")
         if len(others) < count_majority(required):
             raise ClusterError(
-                f"cannot decommission: {len(others)} live nodes would remain, which cannot serve requests with "
+                f"cannot decommission: {remaining} would remain, which cannot serve requests with "
                 f"replication factor {required}; add or start a node, or use nodetool setreplicationfactor first"
             )
         if not force and len(others) < required:
             raise ClusterError(
-                f"cannot decommission: {len(others)} live nodes would remain, but the replication factor is "
+                f"cannot decommission: {remaining} would remain, but the replication factor is "
                 f"{required}; add or start a node first, or force the decommission and keep fewer copies"
             )
 
