@@ -85,11 +85,23 @@ TARGETS: Final = {
     "outbox": ("antientropy/core/outbox.py", "antientropy/core/test_outbox.py antientropy/replicator/test_hints.py"),
     "readiness": ("antientropy/core/readiness.py", "antientropy/core/test_readiness_rules.py"),
     "copies": ("antientropy/core/copies.py", "antientropy/core/test_readiness_rules.py"),
-    "filling": ("antientropy/replicator/filling.py", "antientropy/replicator/test_filling.py"),
-    "replicator_status": ("antientropy/replicator/status.py", REPLICATOR_TESTS),
-    "replicator_triggers": ("antientropy/replicator/triggers.py", REPLICATOR_TESTS),
-    "replicator_service": ("antientropy/replicator/service.py", REPLICATOR_TESTS),
-    "scanned": ("antientropy/stores/scanned.py", "antientropy/replicator/test_replicator.py"),
+    "filling": (
+        "antientropy/replicator/filling.py",
+        "antientropy/replicator/test_filling.py antientropy/replicator/test_filling_rules.py",
+    ),
+    "replicator_status": (
+        "antientropy/replicator/status.py",
+        "antientropy/replicator/test_repair_rules.py project/formats/test_message_formats.py",
+    ),
+    "replicator_triggers": ("antientropy/replicator/triggers.py", "antientropy/replicator/test_repair_rules.py"),
+    "replicator_service": (
+        "antientropy/replicator/service.py",
+        "antientropy/replicator/test_repairs_of_stores.py antientropy/replicator/test_summaries.py",
+    ),
+    "scanned": (
+        "antientropy/stores/scanned.py",
+        "antientropy/stores/test_scanned.py antientropy/replicator/test_replicator.py",
+    ),
     "roster": ("gossiper_tools/kvstore/cluster/core/roster.py", "gossiper_tools/kvstore/cluster/core/test_roster.py"),
     "quorum": ("gossiper_tools/kvstore/cluster/core/quorum.py", "gossiper_tools/kvstore/cluster/core/test_quorum.py"),
     "placement": (
