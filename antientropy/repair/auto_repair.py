@@ -219,8 +219,7 @@ class RepairScheduler:
                 for local_range in self._membership.ranges(keyspace)
                 if local_range.primary == local_endpoint
             ]
-        if self.is_running:  # The status page also calls this while automatic repair is off.
-            self._schedule.observe(states, self._clock())
+        self._schedule.observe(states, self._clock())
         return all_summaries
 
     async def _repair(self, due_ranges: list[RangeState]) -> None:

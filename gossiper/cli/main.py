@@ -126,7 +126,6 @@ A configuration file can contain any setting of gossiper.GossipConfig:
     help="Publish an application state. May be repeated.",
 )
 @click.option("--interval-seconds", type=float, metavar="SECONDS", help="Gossip interval.  [default: 1]")
-@click.option("--fanout", type=int, metavar="1-4", help="Exchanges per interval while views differ.  [default: 1]")
 @click.option(
     "--secret-file",
     type=Path,

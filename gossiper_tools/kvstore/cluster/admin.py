@@ -302,8 +302,10 @@ async def build_repair_overview(
     have several coordinators, are listed instead of the local ones. Fetching the histories of the other replicas takes
     up to two seconds. All times are in seconds since the epoch.
     """
-    # The scheduler's periodic check can be 30 s older than the ring.
-    summaries = await scheduler._update_schedule()  # noqa: SLF001 - internal to the library
+    if scheduler.is_running:  # Its periodic check can be 30 s older than the ring.
+        summaries = await scheduler._update_schedule()  # noqa: SLF001 - internal to the library
+    else:
+        summaries = [entry for name in service.keyspaces for entry in await service.summarize(name, ask_peers=True)]
     waits_for = {(entry.keyspace, entry.token_range): entry.waits_for for entry in scheduler.status().ranges}
     ranges: list[dict[str, object]] = [
         {
