@@ -13,7 +13,7 @@ import pytest
 from replicated_dicts import HOUR, Rows, SlowStore, Store, count_scans, fail, in_cluster, start, start_settled
 
 from antientropy import VALUE_BYTES_MAX, AsyncReplicator, Replicator
-from gossiper import AsyncGossiper, Gossiper, LifecycleError, RemoteError
+from gossiper import AsyncGossiper, CallError, Gossiper, LifecycleError, RemoteError
 from gossiper.testing import MemoryCluster
 
 
@@ -292,3 +292,16 @@ def test_burst_of_writes_wakes_the_event_loop_once() -> None:
             for key in range(10):
                 a.put(key)
         assert wake.call_count <= 1
+
+
+def test_call_is_not_repeated_while_the_only_member_of_a_store_cannot_report_on_it() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), slow = await start(cluster, {}), SlowStore({})
+        slow.merge_seconds = 5
+        await cluster.start_node(setup=slow.attach)
+        error = CallError(slow.member.endpoint, "no reply")
+        with mock.patch("antientropy.replicator.pushes.fetch_description", side_effect=error):
+            a.put("key")
+            await asyncio.sleep(12)
+        assert slow.received == ["key"]
