@@ -170,7 +170,6 @@ def run(
     listen_web: str | None,
     log_level: str,
     log_format: str,
-    trace: bool,
     output: str,
     **options: Any,
 ) -> None:
@@ -178,7 +177,7 @@ def run(
 
     Ctrl-C or SIGTERM announces the shutdown to the other members and then exits. A second signal exits immediately.
     """
-    configure_logging(log_level, log_format, trace=trace)
+    configure_logging(log_level, log_format)
     option_names = {str(param.name): param.opts[0] for param in ctx.command.params}
     config = load_config(
         file, {key: value for key, value in options.items() if value not in (None, (), {})}, option_names

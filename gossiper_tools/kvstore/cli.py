@@ -169,7 +169,6 @@ def serve(
     ready_file: Path | None,
     log_level: str,
     log_format: str,
-    trace: bool,
     stop_on_stdin_eof: bool,
     **options: Any,
 ) -> None:
@@ -185,7 +184,7 @@ def serve(
             overrides[key] = [item.strip() for text in value for item in text.split(",") if item.strip()]
     if config_path is None and "data_dir" not in overrides:
         raise click.UsageError("Missing option --data-dir", click.get_current_context())
-    configure_logging(log_level, log_format, trace=trace)
+    configure_logging(log_level, log_format)
     config = load_config(config_path, overrides)
     from gossiper_tools.kvstore.serve import run_node
 

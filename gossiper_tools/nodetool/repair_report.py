@@ -428,7 +428,7 @@ def format_repair_summary(update: RepairUpdate, mode: str, *, verbose: bool) -> 
         if mode in {"preview", "validate"} and state == "partial":
             lines.append("This result excludes the replicas and tokens that were skipped")
         elif mode in {"preview", "validate"} and update.notes:
-            lines.append("The notes above say what this result excludes")
+            lines.append("This result excludes everything that is listed in the notes above")
         if update.HasField("selected_ratio") and update.selected_ratio < 1:
             lines += ["", _describe_selection(update.selected_ratio)]
     return "\n".join(lines)

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import _winapi
 import ctypes
 import errno
-import msvcrt
 import os
 import signal
 import socket
@@ -19,23 +17,27 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-import psutil
+if sys.platform == "win32":  # Tools that import every module of a package must work on Linux too.
+    import _winapi
+    import msvcrt
+
+    import psutil
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
     from ssl import SSLContext
 
-assert sys.platform == "win32"  # noqa: S101 - makes mypy skip the rest on the other platform
+assert sys.platform == "win32" or not TYPE_CHECKING  # noqa: S101 - makes mypy skip the rest on Linux
 
 OPEN_NO_BLOCK: Final = 0
 OPEN_NO_FOLLOW: Final = 0
 MAPPED_BYTES_MAX: Final = 1024**3  # An empty file may take its whole size on disk.
-STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGBREAK)
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.Signals(21))  # The last is SIGBREAK.
 HANGUP_SIGNALS: Final[tuple[signal.Signals, ...]] = ()
 WAIT_SECONDS_MAX: Final = 0.25  # Ctrl-C takes effect only between two waits.
 HAS_SLOW_REFUSALS: Final[bool] = True
 BROKEN_PIPE_ERRNO: Final = errno.EINVAL
-OWN_GROUP_OPTIONS: Final[dict[str, Any]] = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
+OWN_GROUP_OPTIONS: Final[dict[str, Any]] = {"creationflags": 0x200}  # CREATE_NEW_PROCESS_GROUP
 #: How long a reader, such as a virus scanner, may keep a file from being replaced.
 _REPLACE_SECONDS_MAX: Final = 2.0
 #: The time between two checks of a file or a pipe.
