@@ -7,6 +7,8 @@ These rules hold:
 2. Every repair is recorded in the shared status, whoever has started it. Any member can therefore summarize them, even
    after their coordinators have been recycled.
 3. An attempt that lacks only stores that have crashed needs no retry, because their return requests a repair.
+4. The caller does not choose how long a repair waits for another. The wait for a turn has no deadline, and a repair
+   that has its turns must not wait long for a member of 0.2.0, whose scan may hang.
 """
 
 from __future__ import annotations
@@ -118,7 +120,7 @@ class ReplicatorService(RepairService):
         keyspace: str,
         options: RepairOptions | None = None,
         *,
-        wait_seconds: float | None = None,
+        wait_seconds: float | None = None,  # noqa: ARG002 - see rule 4
         reports: list[CopyReport] | None = None,
     ) -> AsyncGenerator[RepairUpdate, None]:
         """Repair the stores that ``options`` selects, by rule 1. Each repetition adds its report to ``reports``."""
@@ -130,7 +132,7 @@ class ReplicatorService(RepairService):
         with self._get_status(keyspace).announce_repair():
             for repeat_count in range(_REPEATS_MAX + 1):
                 peers, replaceable = self._choose_peers(keyspace, options, vanished), []
-                async with aclosing(self._repair_once(keyspace, options, peers, wait_seconds, reports)) as updates:
+                async with aclosing(self._repair_once(keyspace, options, peers, reports)) as updates:
                     async for update in updates:
                         if update.skipped and repeat_count < _REPEATS_MAX:
                             replaceable = await self._find_replaceable(keyspace, peers, update)
@@ -179,12 +181,7 @@ class ReplicatorService(RepairService):
         return replaceable
 
     async def _repair_once(
-        self,
-        keyspace: str,
-        options: RepairOptions,
-        peers: Mapping[str, EndpointView],
-        wait_seconds: float | None,
-        reports: list[CopyReport] | None,
+        self, keyspace: str, options: RepairOptions, peers: Mapping[str, EndpointView], reports: list[CopyReport] | None
     ) -> AsyncGenerator[RepairUpdate, None]:
         """Repair with ``peers``, and record the outcome by rule 2."""
         shared = self._get_status(keyspace)
@@ -196,9 +193,8 @@ class ReplicatorService(RepairService):
         attempt, result = shared.status.create_attempt(shared.get_time()), None
         if is_attempt:
             shared.update(RepairStatus(attempt))
-        updates = self._follow(keyspace, options, ranges, wait_seconds=wait_seconds, reports=reports)
         try:
-            async with aclosing(updates):
+            async with aclosing(self._follow(keyspace, options, ranges, reports=reports)) as updates:
                 async for update in updates:
                     if update.is_last:
                         result = self._add_stores(keyspace, peers, update)

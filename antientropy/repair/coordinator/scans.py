@@ -6,7 +6,8 @@ These rules hold for scanned replicas:
 2. All repairs take their turns in the order of the endpoints, so they cannot deadlock. A turn belongs to a member and
    not to its store, so this also holds if two coordinators choose different members of a store.
 3. The wait for a turn has no deadline. The repair that has the turn fails if a scan or a stream makes no progress.
-4. A turn ends as soon as its replica has failed or has checked its rows, and at the latest with the repair.
+4. A turn ends as soon as its replica has failed to scan or has checked its rows, and at the latest with the repair.
+5. A peer that has gone down during the wait is not asked. Each would hold the earlier turns for a timeout.
 """
 
 from __future__ import annotations
@@ -50,6 +51,9 @@ class ScanClient:
         """Wait for the turn on each replica, and return the reason for each peer that failed, by endpoint."""
         self._scan_id, failures = self._context.random.getrandbits(64), {}
         for endpoint in sorted(endpoints):
+            if endpoint != self._context.local_endpoint and not self._context.membership.is_alive(endpoint):
+                failures[endpoint] = "has gone down; start it and run the repair again"
+                continue
             try:
                 await self._take_turn(endpoint)
             except PeerError as error:

@@ -8,7 +8,7 @@ These rules hold for a scanned replica:
    turn lasts until its coordinator closes it, or has not repeated its request for a lease period.
 4. A lost turn is not granted again. Its repair may hold turns on other replicas, and could then deadlock.
 5. An abandoned scan ends at its next row. If it hangs instead, it is cancelled, so that it does not block all later
-   ones. That waits for the limit on progress, because its thread keeps running, and such threads must not pile up.
+   ones. It must first be as old as the limit on progress, because its thread keeps running, and those must not pile up.
 6. The copy is deleted when the last lease expires.
 """
 

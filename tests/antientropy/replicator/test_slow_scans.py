@@ -17,6 +17,8 @@ from repair_peers import PeerNetwork
 from replicated_dicts import HOUR, Store, count_scans, fail, in_cluster, list_workers, number_rows
 
 from antientropy import AsyncReplicator, RepairError, RepairState
+from antientropy.limits import REPAIR_SECONDS_MAX
+from antientropy.replicator.triggers import finish_repair
 from antientropy.v1.repair_pb2 import ScanRequest
 from gossiper.testing import Fault, FaultKind, MemoryCluster
 
@@ -83,6 +85,19 @@ def test_new_stores_take_turns_and_say_so(caplog: pytest.LogCaptureFixture) -> N
         await wait_until(lambda: all(table.is_ready() for table in new), 400)
         assert [table.rows for table in new] == [ROWS] * 3
         assert (count_scans([source]), "cannot copy" in caplog.text) == (3, False)
+
+
+def test_repair_reports_whose_turn_it_waits_for() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = Table(ROWS), Table(ROWS)
+        await start(cluster, a, b, scan_seconds=20)
+        first = asyncio.create_task(b.repair())
+        await asyncio.sleep(5)
+        # ``nodetool repair`` prints these updates.
+        messages = [update.message async for update in a.replicator._keyspaces.get_service().repair("kv")]
+        assert any("turn" in message and b.member.endpoint in message for message in messages), messages
+        await first
 
 
 def test_concurrent_repairs_complete_on_one_member_and_on_several() -> None:
@@ -186,6 +201,33 @@ def test_repair_is_repeated_if_a_store_restarts_during_its_scan() -> None:
         await asyncio.sleep(40)
         assert count_scans([b]) == 1
         assert ((await repair).state, b.rows) == (RepairState.COMPLETED, ROWS)  # It is repeated from its start.
+
+
+def test_stores_that_are_cut_off_do_not_hold_the_turns_one_after_another() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        tables = [Table(ROWS) for _ in range(6)]
+        await start(cluster, *tables, scan_seconds=0)
+        cluster.partition([table.member for table in tables[:2]], [table.member for table in tables[2:]])
+        async with asyncio.timeout(30):
+            result = await tables[0].repair(RepairState.PARTIAL)
+        assert set(result.skipped) == {table.member.endpoint for table in tables[2:]}
+
+
+def test_rolling_restart_of_three_stores_takes_at_most_20_scans() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        tables = [Table(ROWS, HOUR) for _ in range(3)]
+        await start(cluster, *tables, scan_seconds=2)
+        for number, table in enumerate(tables):
+            await cluster.stop(table.member)
+            tables[number - 1].put(number)
+            await asyncio.sleep(5)
+            await cluster.restart(table.member)
+            await asyncio.sleep(60)
+        await asyncio.sleep(200)
+        assert [len(table.rows) for table in tables] == [len(ROWS) + 3] * 3
+        assert count_scans(tables) <= 20
 
 
 def test_store_that_returns_during_a_repair_is_named() -> None:
@@ -323,3 +365,20 @@ def test_simultaneous_repair_by_the_last_release_is_never_wrong_or_stuck(old_typ
 
         async with asyncio.timeout(1_500):
             await asyncio.gather(*map(repair, tables))
+
+
+def test_scan_that_hangs_in_the_last_release_does_not_let_an_operator_hold_the_turns(old_type: Any) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, old = Table(ROWS), Table({}), Table(number_rows(5))
+        old.replicator_type = old_type
+        await start(cluster, a, b, old, scan_seconds=0)
+        a.scan_seconds = 40
+        # This is the call of ``nodetool repair``, which needs a real gRPC server.
+        updates = a.replicator._keyspaces.get_service().repair("kv", wait_seconds=REPAIR_SECONDS_MAX)
+        operator = asyncio.create_task(finish_repair(updates))
+        await asyncio.sleep(10)
+        old.scan_seconds = math.inf
+        async with asyncio.timeout(900):
+            results = await asyncio.gather(operator, b.replicator.repair(), old.replicator.repair())
+        assert (results[0].state, b.rows) == (RepairState.PARTIAL, ROWS)
