@@ -53,8 +53,7 @@ notes = sa.Table(
 )
 
 
-# A type without SQLAlchemy's conversions, which round long numbers and confuse NULL with JSON's null.
-class Raw(sa.types.UserDefinedType[Any]):
+class Raw(sa.types.UserDefinedType[Any]):  # SQLAlchemy's types round long numbers, and confuse NULL with JSON's null.
     cache_ok = True
 
 
@@ -139,9 +138,7 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
     """Replicate a table that has the columns `id` and `updated_at`. Call this in each worker, before `g` starts."""
     # The type is checked, because SQLite numbers an INTEGER PRIMARY KEY even without AUTOINCREMENT.
     if table.primary_key.columns.keys() != ["id"] or not isinstance(table.c.id.type, sa.Uuid | sa.String):
-        rule = "its primary key must be one UUID or text column named id"
-        reason = "auto-increment gives different rows on two replicas the same key, and one of them is lost"
-        raise ValueError(f"cannot replicate {table.name}: {rule}, because {reason}")
+        raise ValueError(f"cannot replicate {table.name}: id must be a UUID or text key, as auto-increment loses rows")
     if "updated_at" not in table.c or not isinstance(table.c.updated_at.type, sa.DateTime | sa.Integer):
         raise ValueError(f"cannot replicate {table.name}: it needs a timestamp column named updated_at")
     fields = {field.name: field for field in (Field(column, engine.name) for column in table.c)}
@@ -157,7 +154,7 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
         # A column may have been added since the start. Without its value, a copy of the row would count as equal.
         for name in {column["name"] for column in sa.inspect(db).get_columns(raw.name, raw.schema)} - set(raw.c.keys()):
             if db.execute(select.where(raw.c.id.in_([row.id for row in records]), sa.column(name).is_not(None))).all():
-                raise sa.exc.NoSuchColumnError(f"{table.name} has the new column {name}; restart to replicate it")
+                raise sa.exc.NoSuchColumnError(f"{table.name} has the new column {name}; restart with all columns")
         return records
 
     def fetch(query: sa.Executable, *, are_rows: bool = True) -> Sequence[Any]:
@@ -212,6 +209,9 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
 
     if engine.name == "sqlite":
         fetch(sa.text("PRAGMA journal_mode = WAL"), are_rows=False)  # Otherwise readers and writers block each other.
+        for _, name, declared, *_ in fetch(sa.text(f"PRAGMA table_info({table.name!r})"), are_rows=False):
+            if f"{name}:decimal" in fields and declared[:3].upper() not in {"NUM", "DEC"}:  # SQLAlchemy has guessed.
+                raise ValueError(f"cannot replicate {table.name}.{name}: its type {declared} is not supported")
     replicator = Replicator(g, table.name, scan, merge, store=store, **options)
     # Each database elects one of its workers to poll. A role has at most 64 bytes.
     g.run_while_leader(f"poll-{hashlib.sha256(f'{table.name} {store}'.encode()).hexdigest()[:16]}", poll)

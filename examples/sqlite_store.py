@@ -15,8 +15,7 @@ from gossiper import Gossiper
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("file", type=Path)
 parser.add_argument("--serve-stale", action="store_true", help="be ready even if the copy fails (durable files only)")
-arguments = parser.parse_args()
-path = arguments.file.resolve()
+path = (arguments := parser.parse_args()).file.resolve()
 Row = tuple[str, int, str | None]  # The value None is a deletion.
 UPSERT_IF_NEWER = """INSERT INTO kv VALUES (?, ?, ?) ON CONFLICT (key)
     DO UPDATE SET version = excluded.version, value = excluded.value WHERE excluded.version > kv.version"""
@@ -56,7 +55,8 @@ def get(key: str) -> str | None:
 
 with connect() as db:
     db.execute("PRAGMA journal_mode = WAL")  # Otherwise readers and writers block each other.
-    db.execute("CREATE TABLE IF NOT EXISTS kv (key TEXT PRIMARY KEY, version INTEGER NOT NULL, value TEXT)")
+    db.execute("""CREATE TABLE IF NOT EXISTS kv (key TEXT PRIMARY KEY, version INTEGER NOT NULL, value TEXT,
+        CHECK (length(CAST(key AS BLOB)) <= 502 AND length(CAST(value AS BLOB)) < 524288))""")  # The limits of a row.
 g = Gossiper("toy")
 replicator = Replicator(g, "kv", scan, merge, store=f"{socket.gethostname()}:{path}", serve_stale=arguments.serve_stale)
 

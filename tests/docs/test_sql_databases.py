@@ -175,7 +175,8 @@ def test_altered_row_is_rejected(create: Create, column: str, value: str, dialec
         (POSTGRES, column)
         for column in ("mood", "INT[]", "INTERVAL", "INET", "MONEY", "INT GENERATED ALWAYS AS IDENTITY")
     ]
-    + [(POSTGRES, "INT GENERATED ALWAYS AS (1) STORED"), (SQLITE, "INT AS (1)"), (SQLITE, "")],
+    + [(POSTGRES, "INT GENERATED ALWAYS AS (1) STORED")]
+    + [(SQLITE, column) for column in ("INT AS (1)", "", "INET", "UUID", "TIMESTAMPTZ")],
 )
 def test_unsupported_column_is_rejected_by_name(create: Create, dialect: str, column: str) -> None:
     with pytest.raises(ValueError, match=r"t\.x"):

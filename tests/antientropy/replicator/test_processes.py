@@ -368,6 +368,14 @@ def test_sqlite_store_keeps_its_rows_and_both_toy_stores_stop_at_sigterm(host: H
         wait_until(lambda: db.execute("SELECT count(*), count(value) FROM kv").fetchall() == [(2501, 2500)])
 
 
+@pytest.mark.parametrize(("key", "value"), [("é" * 252, "v"), ("city", "v" * 2**19)], ids=["key", "value"])
+def test_sqlite_store_keeps_no_row_that_it_cannot_send(host: Host, tmp_path: Path, key: str, value: str) -> None:
+    node = host.start(EXAMPLES / "sqlite_store.py", tmp_path / "a.db")
+    node.popen.communicate(f"put {'k' * 502} {'v' * (2**19 - 1)}\nput {key} {value}\n", timeout=WAIT_SECONDS)
+    with closing(sqlite3.connect(tmp_path / "a.db")) as db:
+        assert db.execute("SELECT length(key) FROM kv").fetchall() == [(502,)]
+
+
 @pytest.mark.timeout(400)
 def test_overlapping_rollout_keeps_all_rows(host: Host, eventually: Callable[..., None]) -> None:
     rows = [[f"key{number:05}", 1, "v"] for number in range(50_000)]
