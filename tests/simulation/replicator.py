@@ -19,6 +19,10 @@ The oracle reads the stores directly. These are its invariants:
                     ready, and has the newest version that any has. Exempt are expiring and conflicting rows, and the
                     writes of a worker that ended while it was cut off. Slow scans extend this time.
 ==================  ================================================================================================
+
+``ready_too_soon`` exempts the losses that docs/own-store.md lists. A store need not wait for one that no member shows
+as filled, and its clock offset shortens the wait. A store that is filled by such an exemption is a source for the
+others. A partition exempts all stores after two minutes, or immediately if a worker starts near or during it.
 """
 
 from __future__ import annotations
@@ -148,6 +152,8 @@ class ReplicatorSimulation:
         """The values from which each store chooses that of its default row."""
         self._stale_share = self._random.choice([0, 0.5])
         self._only_seed = ""
+        self._cut_at = math.inf
+        """The time since which links have been cut, or members have yet to recover from that."""
 
     @property
     def message_count(self) -> int:
@@ -297,6 +303,8 @@ class ReplicatorSimulation:
         return _SETTLE_SECONDS + 4 * len(self._list_stores()) * self._scan_seconds
 
     def _check_readiness(self) -> None:
+        if _get_time() >= self._cut_at + _WAIT_SECONDS["crash"]:
+            self._dismiss_witnesses()
         for worker in self._workers:
             if worker.member.has_joined:
                 worker.joined_at = min(worker.joined_at, _get_time())
@@ -459,6 +467,8 @@ class ReplicatorSimulation:
         endpoint = endpoint or f"127.0.0.1:{7000 + next(self._numbers)}"
         self._record("start", f"{endpoint} of {store.name} with {len(store.rows)} rows")
         created = []
+        if self._cut_at < math.inf:  # Some members may not learn of this worker.
+            self._dismiss_witnesses()
 
         def attach(member: AsyncGossiper) -> None:
             scan, merge = partial(self._scan, store), partial(self._merge, store)
@@ -549,7 +559,10 @@ class ReplicatorSimulation:
     def _disconnect(self, action: str, side: list[Worker], others: list[Worker]) -> None:
         self._record(action, [worker.member.endpoint for worker in side])
         self._cut_off_endpoints.update(worker.member.endpoint for worker in side + others)
-        self._dismiss_witnesses()
+        self._cut_at = min(self._cut_at, _get_time())
+        self._check_readiness()
+        if any(worker.joined_at + _SPREAD_SECONDS > _get_time() for worker in self._workers):
+            self._dismiss_witnesses()
         self._cluster.partition([worker.member for worker in side], [worker.member for worker in others])
 
     async def _partition(self) -> None:
@@ -599,3 +612,4 @@ class ReplicatorSimulation:
         members = [worker.member for worker in self._workers]
         if all(member.is_alive(other.endpoint) for member in members for other in members):
             self._cut_off_endpoints.clear()
+            self._cut_at = math.inf
