@@ -80,7 +80,7 @@ errors, overdue jobs, overdue repairs and lost partitions. Each alert's descript
 | `RequestsFail` | More than 5% of kvstore's reads or writes have failed for three minutes. |
 | `PartitionsLackACopy` | Partitions have had fewer live copies than the replication factor for 30 minutes. |
 | `ReplicasStayApart` | The repairs or the pushes of a `Replicator` have kept failing for 15 minutes. |
-| `StoreCannotBeFilled` | The copies that fill a store have kept failing for 15 minutes, even across restarts. |
+| `StoreCannotBeFilled` | The copies that fill a keyspace's stores have kept failing for 15 minutes, across restarts. |
 
 No alert fires for a rollout, a recycled worker or a scale-down in which the members stop cleanly. The same holds for a
 rolling restart of kvstore with three copies, if each node returns within five minutes. A drained member no longer

@@ -83,5 +83,8 @@ def find_fault(report: CopyReport, local: str, sources: Collection[str], get_sto
     absent_max = max(merges.stored // 10, min(_ABSENT_ROWS_MAX, merges.stored // 2))
     if merges.outdated or merges.absent > absent_max:
         count = format_count(merges.outdated + merges.absent, "row")
-        return f"merge() of this store, {local}, has dropped {count}; it must commit each row, and scan() return it"
+        return (
+            f"merge() of this store, {local}, has dropped {count}; it must commit each row, and scan() return it; "
+            "if rows expire, check the clocks"
+        )
     return ""

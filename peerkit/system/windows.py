@@ -131,7 +131,7 @@ def is_port_closed(host: str, port: int) -> bool:
         return False
     with suppress(OSError), socket.create_connection((host, port), _CONNECT_SECONDS):
         return False
-    return True
+    return True  # This is wrong, until the next call, for a listener under Linux that is slow to accept.
 
 
 def read_load() -> float:

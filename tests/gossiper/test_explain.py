@@ -179,6 +179,8 @@ def test_crash_is_explained_from_first_silence_to_conviction() -> None:
     cluster.run(3)
     explanation = explain_endpoint(cluster)
     assert len(explanation.convicted_by) >= 3
+    monitor_rows = parse_rows(explain_endpoint(cluster, observer=explanation.convicted_by[0]))
+    assert ("failed" in monitor_rows["Direct probes"], "not reached" in monitor_rows["Indirect probes"]) == (True, True)
     curve = explanation.level.silence_curve if explanation.level else ()
     cluster.run(130)
     later = explain_endpoint(cluster)

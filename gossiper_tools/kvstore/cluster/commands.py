@@ -187,8 +187,9 @@ class Commands:
         roster = self._ring.roster
         if count := len(roster.find_endangered_partitions(host_id)):
             raise ClusterError(
-                f"cannot remove {host_id}: it may have the only copy of some rows in {count} partitions, which have "
-                "too few other complete replicas; start it again, or force the removal and accept the loss"
+                f"cannot remove {host_id}: it may have the only copy of some rows, because too few other replicas are "
+                f"complete for {format_count(count, 'partition')}; start it again, or force the removal and accept "
+                "the loss"
             )
         # The member itself is counted, because otherwise both halves of an even split could remove each other.
         if 2 * reached_count <= len(roster.members):

@@ -50,6 +50,7 @@ from gossiper_tools.kvstore.cluster.core.roster import (
 from gossiper_tools.kvstore.cluster.exchange import Reply, RosterExchange
 from gossiper_tools.kvstore.cluster.ring import Ring
 from peerkit.logs import get_logger
+from peerkit.text import format_count
 
 logger = get_logger(__name__)
 
@@ -215,8 +216,8 @@ class Handoff:
             return ""
         if lost := partitions.intersection(roster.find_lost_partitions()):
             return (
-                f"{len(lost)} partitions have lost all of their complete replicas, or only backups are left; start any "
-                "node that is down, or accept the rows that are left with nodetool recreate"
+                f"all complete replicas of {format_count(len(lost), 'partition')} are lost, or only backups are left; "
+                "start any node that is down, or accept the rows that are left with nodetool recreate"
             )
         involved = {*self._find_members(partitions), *(owner for part in partitions for owner in roster.owners[part])}
         live_members = ring.find_live_members()

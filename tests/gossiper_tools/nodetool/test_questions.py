@@ -164,6 +164,7 @@ async def test_fault_is_shown_once_and_its_repair_has_no_progress(nodes: InProce
     await nodes.wait_until_alive(a)
     result = await nodes.nodetool(a, "repair")
     assert (result.status, (result.out + result.err).count("are down"), "at least" in result.out) == (1, 1, False)
+    assert re.search(r"Rows that differed +: unknown", result.out)
     assert "%" not in (await nodes.nodetool(a, "repair_admin", "history", "--limit=1")).out
 
 
