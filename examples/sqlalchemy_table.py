@@ -1,7 +1,7 @@
 """Replicates the table `notes` on SQLite or PostgreSQL: python sqlalchemy_table.py sqlite:///a.db
 
-Any program may write to the table, also with plain SQL. Every write must raise `updated_at`, which is the row's version
-in UTC. Delete a row by setting `deleted`, because a repair restores a row that was removed with DELETE.
+Any program may write to the table, also with plain SQL. Every write must raise `updated_at`, the row's version in UTC,
+which PostgreSQL's now() does not ensure. Delete a row by setting `deleted`, because a repair undoes a DELETE.
 """
 
 import hashlib
@@ -27,7 +27,6 @@ from gossiper import Gossiper, Tenure
 logger = logging.getLogger(__name__)
 Row = tuple[str, int, str]
 EPOCH, MICROSECOND = datetime.fromtimestamp(0, UTC), timedelta(microseconds=1)
-POLL_SECONDS = 0.2
 PAGE_ROWS = 500  # This keeps transactions short, and a list of keys below the limit on parameters.
 MERGED_ROWS_MAX = 50_000  # This limits memory. A merged row that we forget is pushed back, and peers ignore it.
 COMMIT_WINDOW = timedelta(seconds=10)  # A write that commits later than this after its `updated_at` waits for a repair.
@@ -131,6 +130,7 @@ def begin_transaction(engine: sa.Engine) -> Iterator[sa.Connection]:
     with engine.connect().execution_options(isolation_level=level) as db, db.begin():
         if engine.name == "postgresql":
             db.exec_driver_sql("SET LOCAL TimeZone = UTC; SET LOCAL DateStyle = ISO; SET LOCAL extra_float_digits = 3")
+            db.exec_driver_sql("SET LOCAL row_security = off")  # A policy must fail a scan, instead of hiding rows.
         yield db
 
 
@@ -205,7 +205,7 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
             except sa.exc.SQLAlchemyError as error:  # `since` stays, so the next poll covers the outage.
                 logger.warning("cannot poll %s: %s", table.name, error)
                 tenure.sleep(1)
-            tenure.sleep(POLL_SECONDS if len(pushed) < 10 * PAGE_ROWS else 1)  # Each poll lists all recent keys.
+            tenure.sleep(0.2 if len(pushed) < 10 * PAGE_ROWS else 1)  # Each poll lists all recent keys.
 
     if engine.name == "sqlite":
         fetch(sa.text("PRAGMA journal_mode = WAL"), are_rows=False)  # Otherwise readers and writers block each other.

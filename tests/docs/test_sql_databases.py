@@ -13,6 +13,7 @@ from unittest.mock import Mock, patch
 import pytest
 import sqlalchemy as sa
 from example_programs import EXAMPLES
+from pages import find_code_blocks
 from postgres import run_postgres
 from releases import extract_last_release
 
@@ -260,6 +261,32 @@ def test_row_is_never_sent_without_a_column_that_was_added_later(
     store.poll(tenure)
     assert (pushed, "restart" in caplog.text) == ([], True)
     assert list(database.load().scan()) == [(key, version, '{"coupon": "SAVE", "x": 1}')]
+
+
+def test_row_level_security_fails_the_scan_instead_of_hiding_rows(create: Create) -> None:
+    database, role = create(POSTGRES, "INT"), f"role_{uuid.uuid4().hex}"
+    database.insert(["1", "2"])
+    database.execute(f"CREATE ROLE {role} IN ROLE pg_read_all_data")
+    database.execute("ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY tenant ON t USING (x = 1)")
+    sa.event.listen(database.engine, "begin", lambda db: db.connection.execute(f"SET LOCAL ROLE {role}"))
+    assert len(database.dump()) == 1
+    with pytest.raises(sa.exc.SQLAlchemyError, match="security"):
+        list(database.load().scan())
+
+
+def test_documented_update_raises_the_version_in_a_transaction_that_began_earlier(create: Create) -> None:
+    database = create(POSTGRES, "TEXT")
+    database.insert(["'old'"])
+    database.execute("CREATE VIEW notes AS SELECT id, x AS title, updated_at FROM t")
+    update = find_code_blocks("own-store.md", "sql")[1].replace("'milk'", "'old'")
+    store = database.load()
+    for other_version in "now()", FUTURE:
+        with database.engine.begin() as db:
+            db.exec_driver_sql("SELECT 1")
+            database.execute(f"UPDATE t SET x = 'old', updated_at = {other_version}")
+            ((_, version, _),) = store.scan()
+            db.exec_driver_sql(update)
+        assert next(store.scan())[1] > version
 
 
 @pytest.mark.parametrize("dialect", DIALECTS)
