@@ -85,6 +85,8 @@ class MapFile:
                 if not may_create:
                     return
                 self._create()
+            if system.is_alias(self._path):  # Two maps would mix their rows, and reading a device can hang.
+                raise MapError("storage", f"{self._path} names a device or the file of another map; rename this map")
             self._status, self._last_sequence = self._path.stat(), 0
             uri = f"{self._path.as_uri()}?mode=rw"
             self._connection = sqlite3.connect(

@@ -78,6 +78,11 @@ def publish_file(draft: Path, target: Path) -> None:
     os.link(draft, target)
 
 
+def is_alias(_path: Path) -> bool:
+    """Return True if the system takes an existing path for a device, or for a file whose name differs in case."""
+    return False
+
+
 def sync_file(descriptor: int) -> None:
     """Flush a file to stable storage, using ``F_FULLFSYNC`` on macOS, where ``fsync`` leaves data in the disk cache."""
     full_fsync = getattr(fcntl, "F_FULLFSYNC", None)

@@ -102,6 +102,11 @@ def replace_path(source: Path, target: Path) -> None:
     source.replace(target)
 
 
+def is_alias(path: Path) -> bool:
+    """Look for the exact name in the directory."""
+    return all(entry.name != path.name for entry in path.parent.iterdir())
+
+
 def get_user_id() -> int:
     """Return a hash of the user's name. It only keeps the ports of users apart, and grants no access."""
     return zlib.crc32(os.getlogin().lower().encode())

@@ -190,6 +190,22 @@ def test_job_and_map_with_its_file_under_the_plugin(home: Path) -> None:
                 asyncio.run(AsyncGossiper("app", data_dir=home / "data").start())
 
 
+@pytest.mark.parametrize("name", ["Flags", "aux"])
+def test_map_rejects_a_name_that_windows_takes_for_another_file(start: Start, home: Path, name: str) -> None:
+    code = """import sys
+from antientropy import MapError, SharedMap
+from gossiper import Gossiper
+for name in "flags", sys.argv[2]:
+    flags = SharedMap(g := Gossiper("app"), name, path=sys.argv[1])
+    try:
+        with g:
+            flags["sale"] = True
+    except MapError as error:
+        print(name, "failed:", error)"""
+    output = start("-c", code, home, name).finish()
+    assert (f"{name} failed" in output, "flags failed" in output, "rename" in output) == (True, False, True), output
+
+
 def test_cluster_in_memory(blocking_cluster: BlockingCluster) -> None:
     first, second = blocking_cluster.start_node(), blocking_cluster.start_node()
     blocking_cluster.converged()
