@@ -114,7 +114,9 @@ def _format_request(digest: GossipDigest) -> str:
 
 def _format_state(state: EndpointState) -> str:
     # The newest come first, because a complete state would otherwise hide the change for which it was sent.
-    values = " ".join(_format_entries(sorted(state.values, key=lambda item: -item[1].version), _format_value))
+    # The values of a start have one version, and those of the application have the keys in lowercase.
+    ordered = sorted(state.values, key=lambda item: (-item[1].version, not item[0][:1].islower()))
+    values = " ".join(_format_entries(ordered, _format_value))
     verdict = "up" if state.is_admitted else "down" if state.verdict else "none"
     return f"{_format_subject('state', state)}  {values or f'states_version={state.states_version} verdict={verdict}'}"
 

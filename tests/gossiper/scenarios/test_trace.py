@@ -76,6 +76,18 @@ def test_trace_is_bounded_escaped_and_without_payloads(caplog: pytest.LogCapture
         assert any(re.search(pattern, line) for line in lines), pattern
 
 
+def test_join_shows_the_values_of_the_application_first(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG, "gossiper.trace")
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await cluster.start_node()
+        await cluster.start_node(metadata={"zone": "west"})
+        await cluster.converged()
+
+    assert any("zone=west" in line for line in read_trace(caplog))
+
+
 @pytest.mark.parametrize("logger", [None, "gossiper"])
 def test_nothing_is_formatted_unless_the_trace_is_named(logger: str | None, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, logger)
