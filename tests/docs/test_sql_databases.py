@@ -289,6 +289,16 @@ def test_documented_update_raises_the_version_in_a_transaction_that_began_earlie
         assert next(store.scan())[1] > version
 
 
+@pytest.mark.parametrize("stored", [PAST, FUTURE, "'2999-01-01 00:00:00.999499'", "'2999-01-01 00:00:00.999999'"])
+def test_documented_update_raises_the_version_on_sqlite(create: Create, stored: str) -> None:
+    database = create(SQLITE, "TEXT")
+    database.insert(["'milk'"], stored)
+    store = database.load()
+    ((_, version, _),) = store.scan()
+    database.execute(find_code_blocks("own-store.md", "sql")[2].replace("notes", "t").replace("title", "x"))
+    assert next(store.scan())[1] > version
+
+
 @pytest.mark.parametrize("dialect", DIALECTS)
 def test_largest_merge_stays_below_the_limit_on_parameters(create: Create, dialect: str) -> None:
     database = create(dialect, "INT" + "".join(f", c{number} INT" for number in range(14)))
