@@ -252,3 +252,9 @@ def chromium() -> str:
     if path is None:
         pytest.skip("Chromium is not installed")
     return path
+
+
+@pytest.fixture(autouse=True)
+def _switch_trace_off() -> None:
+    """Reset the trace's logger, because parsing a command with ``--trace`` leaves it on for the rest of the process."""
+    logging.getLogger("gossiper.trace").setLevel(logging.NOTSET)

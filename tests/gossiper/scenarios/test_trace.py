@@ -19,12 +19,6 @@ from peerkit.rpc.fake_network import Crossing
 LOGGER = "gossiper.trace"
 
 
-@pytest.fixture(autouse=True)
-def _switch_trace_off(caplog: pytest.LogCaptureFixture) -> None:
-    """Reset the logger, because parsing a command with ``--trace`` leaves it on for the rest of the process."""
-    caplog.set_level(logging.NOTSET, LOGGER)
-
-
 def read_trace(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.name == LOGGER]
 
