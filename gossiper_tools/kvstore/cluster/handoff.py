@@ -414,8 +414,10 @@ class Handoff:
             failure = self._describe_error(error)
         self._retry_at = now() + self._retry_seconds
         self._retry_seconds = min(2 * self._retry_seconds, _RETRY_SECONDS_MAX)
-        # If a partition has moved on, or the roster has changed, the next attempt starts immediately.
-        await self._report_blocker(failure if self._get_situation() == self._failed_in else "")
+        # If a partition has moved on, or the roster has changed, the next attempt starts immediately. A failure that
+        # has recurred is still reported, because every checkpoint of a busy node changes the roster.
+        is_stuck = self._get_situation() == self._failed_in or failure == self._exchange.blocker
+        await self._report_blocker(failure if is_stuck else "")
 
     def _describe_error(self, error: RepairError | StoreError) -> str:
         return self._ring.describe_full_store(error) if isinstance(error, StoreFullError) else str(error)
