@@ -41,6 +41,7 @@ from gossiper import (
     UserEvent,
 )
 from peerkit.logs import LogLimiter, get_logger
+from peerkit.text import format_count
 
 logger = get_logger(__name__)
 
@@ -168,7 +169,7 @@ class PushSender:
             self._outbox.receipts.remove(receipt)
         if receipt.store_count >= store_count:
             return
-        result = f"{receipt.store_count} of {store_count} other store(s) merged the rows"
+        result = f"{receipt.store_count} of {format_count(store_count, 'other store')} merged the rows"
         if self._is_stopped:
             raise ServiceStoppedError(f"{result} before the gossiper stopped; the write is not undone")
         up_count = sum(bool(target.endpoints) for target in self._targets.values())
@@ -373,8 +374,8 @@ class PushSender:
         for name, target in self._targets.items():
             target.cancel()
             if queues[name]:
-                message = "keyspace %s: this member is stopping, and abandons %d row(s) that the store %s has missed"
-                logger.warning(message, self._keyspace, len(queues[name]), name)
+                message = "keyspace %s: this member is stopping, and abandons %s that the store %s has missed"
+                logger.warning(message, self._keyspace, format_count(len(queues[name]), "row"), name)
                 if target.endpoints:
                     self._shared.record_push(name, is_missed=True)
         await asyncio.gather(*(target.task for target in self._targets.values() if target.task), return_exceptions=True)
