@@ -140,21 +140,20 @@ class HashTree:
         self.levels = [Level.empty(level) for level in range(depth + 1)] if levels is None else levels
 
     @classmethod
-    def build(cls, rows: RowDigests, depth: int | None = None, *, epoch: int = 0) -> HashTree:
+    def build(cls, rows: RowDigests, depth: int | None = None) -> HashTree:
         """Build a tree from rows.
 
         Args:
             rows: The rows, in any order.
             depth: The depth of the tree. By default it is chosen from the number of rows.
-            epoch: The hash epoch.
 
         Returns:
-            The new tree.
+            The new tree, which has the epoch 0.
 
         Raises:
             ValueError: `depth` is out of range.
         """
-        tree = cls(choose_depth(len(rows)) if depth is None else depth, epoch=epoch)
+        tree = cls(choose_depth(len(rows)) if depth is None else depth)
         tree.apply_changes(rows.tokens, rows.digests, np.ones(len(rows), np.int8))
         return tree
 

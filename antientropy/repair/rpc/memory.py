@@ -5,16 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager
-from typing import Final, cast
+from typing import cast
 
 import grpc
 from google.protobuf.message import DecodeError, Message
 
 from antientropy.repair.rpc.transport import REPAIR_SERVICE, CallError, MethodKind, PeerHandler, Service, UnaryHandler
+from peerkit.rpc.channels import MESSAGE_BYTES_MAX
 from peerkit.rpc.fake_network import MemoryNetwork
-
-#: The maximum size of a received message, which matches gRPC's default.
-MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 
 def serve(network: MemoryNetwork, endpoint: str, handler: UnaryHandler, service: Service = REPAIR_SERVICE) -> None:

@@ -108,7 +108,9 @@ def test_incremental_tree_equals_one_built_from_scratch(
             apply_changes(tree, Changes.concatenate(log))
             log = []
     apply_changes(tree, Changes.concatenate(log))
-    assert tree.equals(HashTree.build(to_digests(list(rows.values())), depth, epoch=epoch))
+    rebuilt = HashTree(depth, epoch=epoch)
+    apply_changes(rebuilt, Changes.from_added(to_digests(list(rows.values()))))
+    assert tree.equals(rebuilt)
 
 
 def apply_changes(tree: HashTree, changes: Changes) -> None:
