@@ -103,7 +103,7 @@ def replace_path(source: Path, target: Path) -> None:
 
 
 def is_alias(path: Path) -> bool:
-    """Look for the exact name in the directory."""
+    """Return True if the directory has no entry with exactly this name."""
     return all(entry.name != path.name for entry in path.parent.iterdir())
 
 
@@ -136,7 +136,7 @@ def is_port_closed(host: str, port: int) -> bool:
         return False
     with suppress(OSError), socket.create_connection((host, port), _CONNECT_SECONDS):
         return False
-    return True  # This is wrong, until the next call, for a listener under Linux that is slow to accept.
+    return True  # A listener under Linux that is slow to accept counts as closed until the next call.
 
 
 def read_load() -> float:

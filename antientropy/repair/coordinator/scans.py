@@ -7,7 +7,7 @@ These rules hold for scanned replicas:
    not to its store, so this also holds if two coordinators choose different members of a store.
 3. The wait for a turn has no deadline. The repair that has the turn fails if a scan or a stream makes no progress.
 4. A turn ends as soon as its replica has failed to scan or has checked its rows, and at the latest with the repair.
-5. A peer that has gone down during the wait is not asked. Each would hold the earlier turns for a timeout.
+5. A peer that is down is skipped, because a request to it would hold the earlier turns until it timed out.
 """
 
 from __future__ import annotations
