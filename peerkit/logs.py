@@ -17,6 +17,7 @@ from numbers import Number
 from typing import Any, Final
 
 from peerkit.log_queue import enqueue, is_deferring
+from peerkit.text import format_count
 
 #: The logger for the messages of gossip, which must be enabled by this name.
 TRACE_LOGGER_NAME: Final = "gossiper.trace"
@@ -130,6 +131,6 @@ class LogLimiter:
         """Log a message unless ``key`` is rate limited, and report how many messages were suppressed before it."""
         suppressed_count = self.acquire(key)
         if suppressed_count:
-            logger.log(level, "%s (%d similar messages suppressed)", message % args, suppressed_count)
+            logger.log(level, "%s (%s suppressed)", message % args, format_count(suppressed_count, "similar message"))
         elif suppressed_count == 0:
             logger.log(level, message, *args)

@@ -37,6 +37,7 @@ from antientropy.v1 import repair_pb2 as pb
 from peerkit import system
 from peerkit.files import create_directory, open_private
 from peerkit.logs import get_logger
+from peerkit.text import format_count
 
 logger = get_logger(__name__)
 
@@ -92,7 +93,8 @@ class RepairHistory:
             except (ValueError, TypeError, KeyError):
                 corrupt_line_count += 1
         if corrupt_line_count:
-            logger.warning("skipped %d corrupt lines in the repair history %s", corrupt_line_count, self._path)
+            skipped = format_count(corrupt_line_count, "corrupt line")
+            logger.warning("skipped %s in the repair history %s", skipped, self._path)
         self._rewrite()
 
     @property

@@ -34,6 +34,7 @@ from antientropy.repair.participant.handlers import PeerService
 from antientropy.replica.indexed import Replica, in_thread
 from antientropy.replica.watermarks import compute_repair_version
 from peerkit.logs import get_logger
+from peerkit.text import format_count
 
 logger = get_logger(__name__)
 
@@ -190,7 +191,7 @@ class Maintenance:
         purge_watermarks = self._peer_service.watermarks[keyspace].read().purge_watermarks
         removed_count = store.purge(purge_watermarks, PURGE_ROWS_PER_SLICE_MAX) if purge_watermarks.any() else 0
         if removed_count:
-            logger.info("purged %d tombstones of keyspace %s", removed_count, keyspace)
+            logger.info("purged %s of keyspace %s", format_count(removed_count, "tombstone"), keyspace)
         return removed_count
 
     # --- scrub ---

@@ -193,7 +193,8 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
             )
     live_peer_count = len(response.informed_peers) + len(response.uninformed_peers)
     content = {"endpoint": response.endpoint, "live_peer_count": live_peer_count}
-    text = f"Left the cluster: confirmed by {len(response.informed_peers)} of {live_peer_count} live peers"
+    peers = format_count(live_peer_count, "live peer")
+    text = f"Left the cluster: confirmed by {len(response.informed_peers)} of {peers}"
     options.show(
         {
             **content,

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from gossiper.core.interface import CoreInterface
 from gossiper.core.model.application_states import Status
 from gossiper.core.model.versions import to_wait_seconds
+from peerkit.text import format_count
 
 #: How long a silence lasts before it shows that this node is cut off, from one suspect or from all of its peers.
 SILENCE_INTERVALS: Final = 10
@@ -66,7 +67,7 @@ class Contact:
         """Return a message if this node is in contact with fewer than ``min_members``, or else an empty string."""
         if self._min_members == 1 or (count := self._count_contacts()) >= self._min_members:
             return ""
-        return f"in contact with {count} member(s), but min_members is {self._min_members}"
+        return f"in contact with {format_count(count, 'member')}, but min_members is {self._min_members}"
 
     def _count_contacts(self) -> int:
         if self.is_cut_off:

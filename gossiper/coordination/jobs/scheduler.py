@@ -50,6 +50,7 @@ from gossiper.core.model.events import MembershipEvent
 from gossiper.core.model.member import NEVER
 from gossiper.core.model.timer import Timer
 from gossiper.limits import TOKEN_MAX
+from peerkit.text import format_count
 
 #: The delays before the retries of a period. The last one repeats.
 RETRY_SECONDS: Final = (10.0, 60.0, 120.0, 300.0, 600.0, 1800.0, 3600.0)
@@ -560,15 +561,15 @@ def _report_skips(job: _Job, last: RunRecord, until_ms: int) -> list[JobEffect]:
     starts_ms = takewhile(lambda start_ms: start_ms < until_ms, chain([last.next_ms], later_starts_ms))
     count = len(list(islice(starts_ms, SKIPS_COUNTED_MAX)))
     text = (
-        f"the job {job.role!r} has skipped {count} period(s) since {_format_time(last.next_ms)}, because no "
-        "leader was ready, an earlier run had not finished, or the job had crashed repeatedly"
+        f"the job {job.role!r} has skipped {format_count(count, 'period')} since {_format_time(last.next_ms)}, "
+        "because no leader was ready, an earlier run had not finished, or the job had crashed repeatedly"
     )
     return [Count("gossiper_job_periods_skipped_total", job.role, count, "role"), Warn(None, text)]
 
 
 def _report_abandonment(role: str, record: RunRecord) -> list[JobEffect]:
     period = _format_time(record.period_ms)
-    text = f"the job {role!r} has abandoned the period of {period} after {record.attempt} attempt(s)"
+    text = f"the job {role!r} has abandoned the period of {period} after {format_count(record.attempt, 'attempt')}"
     return [Count("gossiper_job_periods_abandoned_total", role, 1, "role"), Warn(None, text)]
 
 

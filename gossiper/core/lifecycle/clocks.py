@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
+from peerkit.text import format_count
 
 #: The clock offset from most peers above which a warning is logged. NTP keeps clocks within a second.
 CLOCK_SKEW_WARNING_SECONDS: Final = 60
@@ -44,7 +45,7 @@ class PeerClocks:
             return ""
         return (
             f"the clock of this node is {_format_duration(self.ahead_seconds or 0.0)} ahead of "
-            f"{len(lagging_peers)} of the {len(self._offsets)} nodes that replied "
+            f"{len(lagging_peers)} of {format_count(len(self._offsets), 'node')} that replied "
             f"({_format_peers(lagging_peers)}); they reject generations more than a day ahead, so no peer would see "
             "this node. Correct its clock"
         )
@@ -63,7 +64,7 @@ class PeerClocks:
         else:
             offset = f"{_format_duration(-ahead_seconds)} behind"
             consequence = "this node rejects their generations as more than a day ahead, and sees no peers"
-        peers_text = f"{len(self._offsets)} nodes that replied ({_format_peers(self._offsets)})"
+        peers_text = f"{format_count(len(self._offsets), 'node')} that replied ({_format_peers(self._offsets)})"
         return f"the clock of this node is {offset} the clocks of {peers_text}: {consequence}; correct its clock"
 
 

@@ -28,6 +28,7 @@ from gossiper.engine import GossipEngine
 from gossiper.explain.recorder import Recorder
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
+from peerkit.text import format_count
 
 logger = get_logger("gossiper.member.gossiper")
 
@@ -261,8 +262,7 @@ def log_event(event: Event) -> None:
         details = f" reason={event.reason}"
         if isinstance(event, EndpointDead) and event.reason == "convicted":
             count = len(event.observers)
-            noun = "monitor" if count == 1 else "monitors"
-            details = f": {count} {noun} got no reply" if count else ": its heartbeats stopped"
+            details = f": {format_count(count, 'monitor')} got no reply" if count else ": its heartbeats stopped"
     elif isinstance(event, EndpointRemoved):
         details = f" by={event.removed_by}"
     elif isinstance(event, EndpointReplaced):

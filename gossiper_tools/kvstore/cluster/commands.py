@@ -230,7 +230,7 @@ class Commands:
         async with self._decommission_lock:
             self.check_running()
             await self._handoff.recreate(lost, sources)
-        logger.warning("an operator recreated %d lost partitions from the rows that were left", len(lost))
+        logger.warning("an operator recreated %s from the remaining rows", format_count(len(lost), "lost partition"))
         return len(lost)
 
     def _renew_identity(self, roster: Roster) -> Roster:

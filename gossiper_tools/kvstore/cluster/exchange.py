@@ -45,6 +45,7 @@ from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE
 from gossiper_tools.kvstore.errors import ClusterError
 from gossiper_tools.kvstore.v1 import cluster_pb2 as pb
 from peerkit.logs import LogLimiter, get_logger
+from peerkit.text import format_count
 
 logger = get_logger(__name__)
 
@@ -428,7 +429,7 @@ class RosterExchange:
         self.creation_blocker = self._find_creation_blocker(roster)
         if roster.created_at or self.creation_blocker:
             return roster
-        logger.info("creating the cluster with %d members", len(roster.members))
+        logger.info("creating the cluster with %s", format_count(len(roster.members), "member"))
         member = self._ring.member.with_states(dict.fromkeys(range(PARTITIONS), PartitionState.COMPLETE))
         created = replace(roster, created_at=max(1, int(self._clock() * 1e6)))
         return created.with_member(replace(member, sequence=member.sequence + 1))

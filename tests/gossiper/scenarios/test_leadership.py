@@ -411,7 +411,7 @@ async def test_leader_that_reaches_its_majority_through_one_peer_stays(cluster: 
 async def test_leader_says_why_it_resigns(cluster: Members, caplog: pytest.LogCaptureFixture) -> None:
     leader, _ = await elect(cluster)
     await cluster.stop(next(node for node in cluster.nodes if node is not leader))
-    await cluster.wait_until(lambda: "in contact with 1 member(s), but min_members is 2" in caplog.text)
+    await cluster.wait_until(lambda: "in contact with 1 member, but min_members is 2" in caplog.text)
 
 
 @pytest.mark.slow
