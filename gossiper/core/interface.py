@@ -73,6 +73,11 @@ class CoreInterface:
         """Whether this process has just resumed from a pause in which the peers may have convicted it."""
         return self._engine.freshness.has_paused
 
+    @property
+    def resumed_at(self) -> float:
+        """The monotonic time at which the last such pause ended, or ``NEVER``."""
+        return self._engine.freshness.resumed_at
+
     # -- other members -------------------------------------------------------------------------------------------------
 
     def get_member(self, endpoint: str) -> Member | None:

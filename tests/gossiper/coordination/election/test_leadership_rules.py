@@ -127,6 +127,30 @@ def test_stall_does_not_use_up_the_time_for_the_exchanges() -> None:
     assert wait_for_claim(node) == 0.5
 
 
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_candidate_that_was_paused_looks_for_a_successor_before_it_claims(*, has_successor: bool) -> None:
+    node = create_candidate(3)
+    node.learn_claim(A, Claim(5, 5))
+    node.run(2)
+    node.advance(20)
+    since = node.seconds
+    node.learn(A, STATUS="shutdown,true")
+    node.run(0.4)
+    assert {B, C} <= {peer for _, peer, _ in node.list_sends(GossipDigestSyn, since - 0.01)}
+    if has_successor:
+        node.learn_claim(B, Claim(6, 6))
+    node.run(0.2)
+    assert node.get_metric("gossiper_leadership_claims_total") == (not has_successor)
+
+
+def test_lone_candidate_claims_although_it_keeps_pausing() -> None:
+    node = create_candidate()
+    for _ in range(3):
+        node.advance(8)
+        node.run(0.1)
+    assert node.token > 0
+
+
 def test_roles_that_are_added_together_share_their_exchanges() -> None:
     node = create_candidate(3)
     node.run(0.01)
