@@ -166,6 +166,7 @@ class Handoff:
         self._rows_dropped = 0
         self._failed_in: object = None
         """The roster and the live members with which the last repair made no progress."""
+        self._last_failure = ""
         self._retry_seconds, self._retry_at = _RETRY_SECONDS, 0.0
 
     def status(self) -> HandoffStatus:
@@ -400,7 +401,7 @@ class Handoff:
         """
         now = asyncio.get_running_loop().time
         if not self._find_pending():
-            self._failed_in = None
+            self._failed_in, self._last_failure = None, ""
             await self._report_blocker("")
             return
         if self._get_situation() != self._failed_in:
@@ -416,8 +417,9 @@ class Handoff:
         self._retry_seconds = min(2 * self._retry_seconds, _RETRY_SECONDS_MAX)
         # If a partition has moved on, or the roster has changed, the next attempt starts immediately. A failure that
         # has recurred is still reported, because every checkpoint of a busy node changes the roster.
-        is_stuck = self._get_situation() == self._failed_in or failure == self._exchange.blocker
-        await self._report_blocker(failure if is_stuck else "")
+        is_lasting = self._get_situation() == self._failed_in or failure == self._last_failure
+        self._last_failure = failure
+        await self._report_blocker(failure if is_lasting else "")
 
     def _describe_error(self, error: RepairError | StoreError) -> str:
         return self._ring.describe_full_store(error) if isinstance(error, StoreFullError) else str(error)

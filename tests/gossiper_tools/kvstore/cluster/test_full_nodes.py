@@ -120,13 +120,12 @@ async def test_decommission_names_the_full_node_that_it_cannot_count(cluster: Sh
 @in_cluster
 async def test_full_node_is_named_without_a_gap_while_clients_write(cluster: ShardedCluster) -> None:
     async def copy_slowly(*_arguments: object) -> None:
-        await asyncio.sleep(5)
+        await asyncio.sleep(50)  # Each attempt spans a checkpoint.
         raise StoreFullError("no space left")
 
     await cluster.grow_and_fill(4)
     with patch.object(cluster[3].repair_service, "copy", copy_slowly):
         await start_decommission(cluster, 4)
-        await cluster.wait_until(lambda: "is full" in cluster[3].status().blocker)
-        for _ in range(60):  # A node that stores rows changes its entry in the roster.
+        for second in range(180):
             await cluster.write(KEYS[:1])
-            assert "is full" in cluster[3].status().blocker
+            assert second < 120 or "is full" in cluster[3].status().blocker
