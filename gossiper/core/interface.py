@@ -74,9 +74,9 @@ class CoreInterface:
         return self._engine.freshness.has_paused
 
     @property
-    def resumed_at(self) -> float:
+    def paused_until(self) -> float:
         """The monotonic time at which the last such pause ended, or ``NEVER``."""
-        return self._engine.freshness.resumed_at
+        return self._engine.freshness.paused_until
 
     # -- other members -------------------------------------------------------------------------------------------------
 

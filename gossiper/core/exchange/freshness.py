@@ -27,7 +27,7 @@ class Freshness:
     Attributes:
         last_peer: The peer that replied last, if any has.
         replied_at: The monotonic time of that reply, or of this node's start.
-        resumed_at: The monotonic time at which the last pause ended in which the peers may have convicted this node.
+        paused_until: The monotonic time at the end of the last pause in which the peers may have convicted this node.
     """
 
     def __init__(self, state: ClusterState) -> None:
@@ -35,7 +35,7 @@ class Freshness:
         self.replied_at = state.now.monotonic
         self._state = state
         self._interval_seconds = state.table.local.interval_seconds
-        self.resumed_at = self._exchanged_at = self._outdated_until = NEVER
+        self.paused_until = self._exchanged_at = self._outdated_until = NEVER
         self._needs_exchanges = False
 
     def record_reply(self, peer: str | None) -> None:
@@ -48,7 +48,7 @@ class Freshness:
 
     def record_pause(self, late_seconds: float) -> None:
         """Record that a pause has made a round so late that the peers may have convicted this node."""
-        self.resumed_at = self._state.now.monotonic
+        self.paused_until = self._state.now.monotonic
         # After a long silence, there may be a new member that this node has yet to meet. If shorter pauses counted, a
         # single process that blocks often would never have a current view.
         if late_seconds > to_wait_seconds(LONG_PAUSE_INTERVALS, self._interval_seconds):
@@ -56,7 +56,7 @@ class Freshness:
 
     @property
     def _recovering_until(self) -> float:
-        return self.resumed_at + AFTER_PAUSE_INTERVALS * self._interval_seconds
+        return self.paused_until + AFTER_PAUSE_INTERVALS * self._interval_seconds
 
     @property
     def has_paused(self) -> bool:

@@ -65,7 +65,7 @@ class PeerClocks:
             offset = f"{_format_duration(-ahead_seconds)} behind"
             consequence = "this node rejects their generations as more than a day ahead, and sees no peers"
         peers_text = f"{format_count(len(self._offsets), 'node')} that replied ({_format_peers(self._offsets)})"
-        return f"the clock of this node is {offset} the clocks of {peers_text}: {consequence}; correct its clock"
+        return f"the clock of this node is {offset} {peers_text}: {consequence}; correct its clock"
 
 
 def _format_duration(seconds: float) -> str:

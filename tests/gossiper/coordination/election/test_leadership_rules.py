@@ -143,6 +143,16 @@ def test_candidate_that_was_paused_looks_for_a_successor_before_it_claims(*, has
     assert node.get_metric("gossiper_leadership_claims_total") == (not has_successor)
 
 
+def test_pauses_do_not_restart_the_wait_of_a_candidate() -> None:
+    node = create_candidate(3)
+    for peer in A, B, C:
+        node.learn_claim(peer, Claim(has_job=1))
+    for _ in range(3):
+        node.advance(5)
+        node.run(3)
+    assert node.token > 0
+
+
 def test_lone_candidate_claims_although_it_keeps_pausing() -> None:
     node = create_candidate()
     for _ in range(3):
