@@ -56,7 +56,7 @@ def test_network_that_alters_a_published_value_is_detected(monkeypatch: pytest.M
 @pytest.mark.slow
 def test_network_that_never_heals_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimulatedNetwork, "heal", lambda *_, **__: None)
-    assert_detected("core_not_alive", seconds=20)
+    assert_detected("core_not_alive", seeds=(3, *SEEDS), seconds=20)  # Few seeds cut off a core member.
 
 
 @pytest.mark.slow
