@@ -63,7 +63,6 @@ def test_navigation_reaches_every_page() -> None:
     assert {docs.get_site_path(ROOT / name) for name in ALL_PAGES if not name.endswith("README.md")} <= reached
 
 
-@pytest.mark.timeout(300)
 def test_site_builds_and_loads_no_external_resources(chromium: str) -> None:
     from browser import open_in_browser
     from playwright.sync_api import expect

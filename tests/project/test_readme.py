@@ -97,7 +97,6 @@ def cluster(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
         process.send_signal(signal.SIGINT)
 
 
-@pytest.mark.timeout(180)
 def test_killed_node_is_explained_and_repaired(
     cluster: subprocess.Popen[bytes],
     tmp_path: Path,

@@ -56,7 +56,6 @@ class Load:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_three_rolling_restarts_rotate_the_secret_under_load(
     cluster_factory: ClusterFactory, eventually: Callable[..., None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,7 +31,6 @@ def local_cluster(*options: str, interval_seconds: float = 0.2) -> Iterator[dict
             process.send_signal(signal.SIGINT)
 
 
-@pytest.mark.timeout(240)
 def test_buttons_work_by_keyboard_on_a_phone(chromium: str) -> None:
     with (
         local_cluster("--nodes", "3") as cluster,
@@ -69,7 +68,6 @@ def test_buttons_work_by_keyboard_on_a_phone(chromium: str) -> None:
         expect(page.locator("#events")).to_contain_text("node3 is down")
 
 
-@pytest.mark.timeout(240)
 def test_five_members_and_the_repair_fit_a_laptop_and_no_next_repair_is_announced(chromium: str) -> None:
     with (
         local_cluster("--nodes", "5", "--repair-period-seconds", "0") as cluster,
@@ -94,7 +92,6 @@ def test_five_members_and_the_repair_fit_a_laptop_and_no_next_repair_is_announce
         expect(repair).not_to_contain_text("Next repair")
 
 
-@pytest.mark.timeout(240)
 def test_silence_of_a_paused_node_crosses_the_line_and_two_pauses_move_it(chromium: str) -> None:
     with (
         local_cluster("--nodes", "5", interval_seconds=1.0) as cluster,

@@ -459,7 +459,6 @@ async def test_writes_are_accepted_again_after_fast_clock_is_corrected(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("seed", range(scale_for_soak(2)))
 @patch.object(limits, "IN_FLIGHT_SECONDS", 0.01)
 async def test_random_histories_never_resurrect_rows(seed: int) -> None:
