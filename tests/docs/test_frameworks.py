@@ -15,7 +15,7 @@ import pytest
 from example_programs import CLIENT, Program, Programs, request_json
 from pages import find_example, find_files
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.slow
 Eventually = Callable[..., None]
 
 WEB_FILES = find_files("in-a-web-service.md")

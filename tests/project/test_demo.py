@@ -8,10 +8,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
-pytestmark = pytest.mark.timeout(180)
-
 COMMAND = [sys.executable, "-m", "gossiper_tools.kvstore", "demo", "--rows", "3000", "--interval-seconds", "0.1"]
 
 

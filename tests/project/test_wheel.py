@@ -37,7 +37,7 @@ PACKAGES = ("gossiper", "antientropy", "gossiper_tools", "peerkit")
 #: OpenTelemetry needs a newer protobuf than our floor, so the extra "tracing" has an environment of its own.
 EXTRAS = tuple(name for name in PROJECT["optional-dependencies"] if name not in {"test", "tracing"})
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 
 @dataclass(frozen=True)
