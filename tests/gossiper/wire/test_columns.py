@@ -76,6 +76,8 @@ def assert_rejected(data: bytes, detail: str | None, kind: str = "ack2") -> None
 
 def measure_rejection(data: bytes, kind: str = "ack2") -> int:
     """Return the peak of the Python memory in bytes while ``data`` is rejected. A row takes at least 8 bytes."""
+    # This fills the decoder's caches of endpoints. How much they grow depends on the tests that ran before.
+    assert_rejected(data, None, kind)
     tracemalloc.start()
     try:
         assert_rejected(data, None, kind)
