@@ -113,7 +113,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The handoff of {{ $labels.instance }} cannot finish"
-          description: "Run nodetool netstats on that node to see what it is waiting for."
+          description: "Run nodetool netstats on that node to see what it is waiting for. After a failure, this alert lasts until the next attempt has ended."
       - alert: PartitionsAreLost
         expr: max by (cluster) (kvstore_partitions_lost) > 0
         for: 1m

@@ -75,7 +75,7 @@ class CoreInterface:
 
     @property
     def paused_until(self) -> float:
-        """The monotonic time at which the last such pause ended, or ``NEVER``."""
+        """The monotonic time at which this process last resumed from a pause (see ``has_paused``), or ``NEVER``."""
         return self._engine.freshness.paused_until
 
     # -- other members -------------------------------------------------------------------------------------------------

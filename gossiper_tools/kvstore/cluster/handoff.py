@@ -80,7 +80,8 @@ class HandoffStatus:
         repair: The latest update of the repair that is streaming partitions, or None if none is running.
         rows_streamed: The number of rows that the member has sent or received in handoffs and repairs since it started.
         rows_dropped: The number of rows that the member has dropped since it started.
-        blocker: The reason why the handoff cannot finish at present, or an empty string if none is known.
+        blocker: The reason why the handoff cannot finish at present, or an empty string if none is known. The
+            failure of an attempt remains the reason until the next attempt has ended.
         rows_per_second: The recent rate of ``rows_streamed``.
         remaining_seconds: The estimated time until the running copies have finished, or None if it is not known.
 
@@ -164,9 +165,10 @@ class Handoff:
         self._drop_error = ""
         self._update: RepairUpdate | None = None
         self._rows_dropped = 0
-        self._failed_in: object = None
-        """The roster and the live members with which the last repair made no progress."""
+        self._attempted_in: object = None
+        """The roster and the live members with which the last repair started."""
         self._last_failure = ""
+        """The reason why the last repair failed, even if it was not reported as a blocker."""
         self._retry_seconds, self._retry_at = _RETRY_SECONDS, 0.0
 
     def status(self) -> HandoffStatus:
@@ -401,14 +403,14 @@ class Handoff:
         """
         now = asyncio.get_running_loop().time
         if not self._find_pending():
-            self._failed_in, self._last_failure = None, ""
+            self._attempted_in, self._last_failure = None, ""
             await self._report_blocker("")
             return
-        if self._get_situation() != self._failed_in:
+        if self._get_situation() != self._attempted_in:
             self._retry_seconds = _RETRY_SECONDS
         elif now() < self._retry_at:
             return
-        self._failed_in = self._get_situation()
+        self._attempted_in = self._get_situation()
         try:
             failure = await self._copy_and_repair()
         except (RepairError, StoreError) as error:
@@ -416,8 +418,8 @@ class Handoff:
         self._retry_at = now() + self._retry_seconds
         self._retry_seconds = min(2 * self._retry_seconds, _RETRY_SECONDS_MAX)
         # If a partition has moved on, or the roster has changed, the next attempt starts immediately. A failure that
-        # has recurred is still reported, because every checkpoint of a busy node changes the roster.
-        is_lasting = self._get_situation() == self._failed_in or failure == self._last_failure
+        # recurs with the same text is still reported, because every checkpoint of a busy node changes the roster.
+        is_lasting = self._get_situation() == self._attempted_in or failure == self._last_failure
         self._last_failure = failure
         await self._report_blocker(failure if is_lasting else "")
 
