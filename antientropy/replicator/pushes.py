@@ -374,7 +374,10 @@ class PushSender:
         for name, target in self._targets.items():
             target.cancel()
             if queues[name]:
-                message = "keyspace %s: this member is stopping, and abandons %s that the store %s has missed"
+                message = (
+                    "keyspace %s: this member is stopping, and abandons %s that the store %s has missed, "
+                    "besides any that it dropped earlier"
+                )
                 logger.warning(message, self._keyspace, format_count(len(queues[name]), "row"), name)
                 if target.endpoints:
                     self._shared.record_push(name, is_missed=True)

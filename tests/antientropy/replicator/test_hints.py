@@ -115,6 +115,17 @@ def test_stop_does_not_wait_for_a_store_that_is_down(caplog: pytest.LogCaptureFi
         assert re.findall(r"abandons (\d+) .* (\S+:7000)", caplog.text) == [("7", b.member.endpoint)]
 
 
+def test_stop_does_not_present_its_queue_as_all_that_a_store_lacks(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {}, {})
+        await cluster.kill(b.member)
+        a.replicator.push((number, 1, bytes(200_000)) for number in range(200))
+        await cluster.stop(a.member)
+        (count,) = re.findall(r"abandons (\d+) rows .* besides any that it dropped earlier", caplog.text)
+        assert int(count) < 200
+
+
 @pytest.mark.slow
 def test_rows_that_a_stop_abandons_for_a_live_store_are_repaired_soon(caplog: pytest.LogCaptureFixture) -> None:
     @in_cluster
