@@ -376,9 +376,13 @@ def test_scan_that_hangs_in_the_last_release_does_not_let_an_operator_hold_the_t
         a.scan_seconds = 40
         # This is the call of ``nodetool repair``, which needs a real gRPC server.
         updates = a.replicator._keyspaces.get_service().repair("kv", wait_seconds=REPAIR_SECONDS_MAX)
-        operator = asyncio.create_task(finish_repair(updates))
+        operator, clock = asyncio.create_task(finish_repair(updates)), asyncio.get_running_loop().time
+        times = [clock()]
+        operator.add_done_callback(lambda _: times.append(clock()))
         await asyncio.sleep(10)
         old.scan_seconds = math.inf
         async with asyncio.timeout(900):
             results = await asyncio.gather(operator, b.replicator.repair(), old.replicator.repair())
         assert (results[0].state, b.rows) == (RepairState.PARTIAL, ROWS)
+        # Its own scan, and then the wait that troubleshooting.md gives: a minute, plus two scans per store.
+        assert times[1] - times[0] == pytest.approx(40 + 60 + 2 * 3 * 40, abs=20), results[0].message

@@ -32,8 +32,9 @@ async def count_requests(cluster: MemoryCluster, seconds: int, *, is_busy: bool)
 
     cluster.network.faults = count
     for second in range(seconds):
-        for member in cluster.nodes if is_busy else ():
-            await member.publish({"LOAD": str(second)})
+        if is_busy:
+            for member in cluster.nodes:
+                await member.publish({"LOAD": str(second)})
         await asyncio.sleep(1)
     return counts
 
