@@ -12,7 +12,6 @@ import signal
 import socket
 import stat
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -35,8 +34,6 @@ MAPPED_BYTES_MAX: Final = sys.maxsize
 #: The signals that ask a process to stop, and those that report a closed terminal.
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 HANGUP_SIGNALS: Final = (signal.SIGHUP,)
-#: The longest single wait for a lock or a queue with which a thread still notices Ctrl-C.
-WAIT_SECONDS_MAX: Final = threading.TIMEOUT_MAX
 #: Whether a closed port takes seconds to refuse a connection, even on loopback.
 HAS_SLOW_REFUSALS: Final[bool] = False
 #: The error of a write to a pipe whose reader has closed it.

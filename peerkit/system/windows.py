@@ -34,7 +34,6 @@ OPEN_NO_FOLLOW: Final = 0
 MAPPED_BYTES_MAX: Final = 1024**3  # An empty file may take its whole size on disk.
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.Signals(21))  # The last is SIGBREAK.
 HANGUP_SIGNALS: Final[tuple[signal.Signals, ...]] = ()
-WAIT_SECONDS_MAX: Final = 0.25  # Ctrl-C takes effect only between two waits.
 HAS_SLOW_REFUSALS: Final[bool] = True
 BROKEN_PIPE_ERRNO: Final = errno.EINVAL
 OWN_GROUP_OPTIONS: Final[dict[str, Any]] = {"creationflags": 0x200}  # CREATE_NEW_PROCESS_GROUP

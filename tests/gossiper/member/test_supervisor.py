@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import queue
 import signal
 import socket
@@ -268,10 +269,16 @@ assert signal.getsignal(signal.SIGTERM) is signal.SIG_IGN and not g.info().gossi
 @pytest.mark.slow
 @pytest.mark.parametrize("class_name", ["Gossiper", "AsyncGossiper"])
 @pytest.mark.parametrize(
-    ("number", "moment"), [(signal.SIGTERM, "entering"), (signal.SIGTERM, "running"), (signal.SIGINT, "running")]
+    ("number", "moment", "is_suspended"),
+    [
+        (signal.SIGTERM, "entering", False),
+        (signal.SIGTERM, "running", False),
+        (signal.SIGINT, "running", False),
+        (signal.SIGTERM, "running", True),
+    ],
 )
 def test_signal_stops_a_worker_in_order(
-    class_name: str, number: int, moment: str, tmp_path: Path, eventually: Eventually
+    class_name: str, number: int, moment: str, is_suspended: bool, tmp_path: Path, eventually: Eventually
 ) -> None:
     with ExitStack() as exit_stack:
         peer = exit_stack.enter_context(Gossiper(GossipConfig.local(cluster_name="shop")))
@@ -279,7 +286,11 @@ def test_signal_stops_a_worker_in_order(
         programs.environment["GOSSIPER_SEEDS"] = peer.endpoint
         worker = programs.start("worker", "-c", WORKER, class_name, "3600" if moment == "entering" else "0")
         eventually(lambda: moment in worker.log and len(peer.members(alive=True)) == 2)
+        if is_suspended:  # As after Ctrl-Z. The signal then reaches whichever thread resumes first.
+            worker.process.send_signal(signal.SIGSTOP)
+            os.waitpid(worker.process.pid, os.WUNTRACED)
         worker.process.send_signal(number)
+        worker.process.send_signal(signal.SIGCONT)
         assert worker.process.wait(60) == 0
         assert "closed" in worker.log
         assert "Traceback" not in worker.log
