@@ -31,6 +31,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import LogLimiter, format_rfc3339, get_logger
+from peerkit.signals import call_with_lock
 from peerkit.tls.chains import PARSE_ERRORS, ChainError, check_key, check_signature, find_path, get_uris, is_authority
 from peerkit.tls.credentials import Tls, create_ssl_context
 from peerkit.tls.deny_list import DENY_FILE, DenyList, read_deny_list
@@ -51,10 +52,6 @@ _RELOAD_INTERVAL_SECONDS: Final = 1.0
 _RENEWAL_ADVICE: Final = "renew it with `gossiper tls` or the tool that issued it (no restart is needed)"
 
 logger = get_logger(__name__)
-
-
-class _NotYetValidError(TlsError):
-    """A certificate is valid only in the future, so loading the same files again can succeed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,15 +223,15 @@ class CertificateTls(Tls):
 
     def _refresh(self) -> _Files:
         """Return the current files, checking for changes on disk at most once per second."""
-        if time.monotonic() >= self._next_check_at and self._lock.acquire(blocking=False):
-            try:
-                self._refresh_deny_list()
-                self._refresh_certificate()
-                self._report_file_error()
-                self._next_check_at = time.monotonic() + _RELOAD_INTERVAL_SECONDS
-            finally:
-                self._lock.release()
+        if time.monotonic() >= self._next_check_at:
+            call_with_lock(self._lock, self._check_files, timeout_seconds=0)
         return self._files
+
+    def _check_files(self) -> None:
+        self._refresh_deny_list()
+        self._refresh_certificate()
+        self._report_file_error()
+        self._next_check_at = time.monotonic() + _RELOAD_INTERVAL_SECONDS
 
     def _refresh_deny_list(self) -> None:
         file_stats = _stat_files(self.directory, DENY_FILE)
@@ -258,7 +255,8 @@ class CertificateTls(Tls):
 
     def _refresh_certificate(self) -> None:
         file_stats = _stat_files(self.directory, *_CERTIFICATE_FILES)
-        if file_stats != self._file_stats:
+        # The same files can load later: the issuer's clock may be ahead, or a signal may have interrupted the read.
+        if file_stats != self._file_stats or self._reload_error:
             self._reload(file_stats)
         now = time.time()
         for validity in self._files.validities:
@@ -272,8 +270,6 @@ class CertificateTls(Tls):
             _check_same_holder(self._files.identity, files.identity, self._advertised_hosts)
         except TlsError as error:
             self._reload_error = str(error)
-            if isinstance(error, _NotYetValidError):
-                return  # The issuer's clock is ahead, so try again at the next check.
         else:
             if file_stats != _stat_files(self.directory, *_CERTIFICATE_FILES):
                 return  # The files are still being written.
@@ -402,8 +398,7 @@ def _check_validities(directory: Path, path: list[x509.Certificate]) -> tuple[_V
     """Return the validity periods of the certificates in ``path``, ordered by expiry.
 
     Raises:
-        TlsError: If one of the certificates has expired.
-        _NotYetValidError: If one of the certificates is not valid yet.
+        TlsError: If one of the certificates has expired or is not valid yet.
     """
     validities, now = [], time.time()
     for certificate in path:
@@ -417,7 +412,7 @@ def _check_validities(directory: Path, path: list[x509.Certificate]) -> tuple[_V
             raise TlsError(validity.describe_expiry(now))
         if now < validity.starts_at:
             start_text = format_rfc3339(validity.starts_at)
-            raise _NotYetValidError(f"{validity.label} is not valid before {start_text}; check this machine's clock")
+            raise TlsError(f"{validity.label} is not valid before {start_text}; check this machine's clock")
         validities.append(validity)
     return tuple(sorted(validities, key=lambda validity: validity.expires_at))
 
