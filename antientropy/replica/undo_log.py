@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,16 +21,21 @@ from antientropy.errors import StoreClosedError
 from antientropy.limits import PENDING_CHANGES_MAX, SNAPSHOT_CHANGES_MAX
 from antientropy.stores.source import RowSource
 
+INTERRUPTED_MESSAGE: Final = "a write to the store was interrupted during this repair; run the repair again"
+
 
 class UndoLog:
     """The changes to a token set since a snapshot was taken. The class is thread-safe.
 
     Args:
         tokens: The tokens of the snapshot. Changes to others are discarded.
+        store: The store that reports the changes.
     """
 
-    def __init__(self, tokens: TokenSet) -> None:
+    def __init__(self, tokens: TokenSet, store: RowSource) -> None:
         self._tokens = tokens
+        self._store = store
+        self._interrupted_write_count = store.interrupted_write_count
         self._lock = threading.Lock()
         self._pending: list[Changes] = []
         self._pending_count = 0
@@ -64,16 +70,16 @@ class UndoLog:
             self._closed_reason = self._closed_reason or reason
             self._pending, self._blocks = [], []
 
-    def read_digests(self, store: RowSource, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
-        """Yield the digests that ``store`` had in the ascending, disjoint ``ranges`` when the log started.
+    def read_digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
+        """Yield the digests that the store had in the ascending, disjoint ``ranges`` when the log started.
 
         A reader is open until the iterator is exhausted or discarded, so the caller must not wait between chunks.
 
         Raises:
-            StoreClosedError: The log or the store has been closed.
+            StoreClosedError: The log or the store has been closed, or the log may have missed a write.
         """
         log: list[Changes] = []
-        with closing(store.read(lambda: log.extend(self._copy()))) as reader:
+        with closing(self._store.read(lambda: log.extend(self._copy()))) as reader:
             self._check_open()
             changes = Changes.concatenate(log)
             undo = _sum_changes(changes.take(_is_in_ranges(changes.tokens, ranges)), negate=True)
@@ -99,6 +105,8 @@ class UndoLog:
             self._count += len(changes)
 
     def _check_open(self) -> None:
+        if self._store.interrupted_write_count != self._interrupted_write_count:
+            self.close(INTERRUPTED_MESSAGE)
         if self._closed_reason:
             raise StoreClosedError(self._closed_reason)
 
