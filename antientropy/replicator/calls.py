@@ -32,7 +32,7 @@ class Description(NamedTuple):
     generation: int
     is_filled: bool
     had_rows: bool | None = False
-    """Only 0.2.0 reads this and ``caller_was_empty``. It rejects a reply that lacks a field."""
+    """Nothing uses this or ``caller_was_empty``, but 0.3.0 rejects a reply that lacks either."""
     wait_reason: str = ""
     """The reason why the store keeps this member from being ready, or an empty string."""
     progress: int = 0

@@ -170,7 +170,7 @@ class Filler:
             return True
         self._followed = copier
         self._unclaimed_since = math.inf if claimant else min(self._unclaimed_since, self._clock())
-        # Each worker claims after a delay, instead of waiting for a particular one that may run 0.2.0 and never claim.
+        # Each worker claims after a delay, instead of waiting for a particular one that may be paused and never claim.
         rank = sorted(workers, key=lambda view: get_scan_preference(view, [copier])).index(local)
         return self._clock() >= self._unclaimed_since + (rank + 1) * self._slot_seconds
 

@@ -19,8 +19,6 @@ class Mark(Enum):
     """The gossiped state of a member's store. Its health would not do, because the application changes that too."""
 
     FILLING = "filling"
-    EMPTY = "empty"
-    """Only 0.2.0 gossips this. It means the same as ``FILLING``."""
     FILLED = "filled"
     UNKNOWN = "unknown"
     """The member does not fill its store, because its automatic repairs are off."""
@@ -83,7 +81,7 @@ class Stores:
 
     def is_filling(self, view: EndpointView) -> bool:
         """Return True if a member is up, and its mark says that it is waiting for its store to be filled."""
-        return is_up(view) and self.get_mark(view) in {Mark.FILLING, Mark.EMPTY}
+        return is_up(view) and self.get_mark(view) is Mark.FILLING
 
     def get_name(self, view: EndpointView) -> str | None:
         """Return the name of the store that a member serves, or None if it serves none.

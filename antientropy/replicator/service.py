@@ -7,8 +7,8 @@ These rules hold:
 2. Every repair is recorded in the shared status, whoever has started it. Any member can therefore summarize them, even
    after their coordinators have been recycled.
 3. An attempt that lacks only stores that have crashed needs no retry, because their return requests a repair.
-4. The caller's ``wait_seconds`` is ignored. A repair that waits for a busy member of 0.2.0 holds its turns meanwhile,
-   so a long wait for one whose scan hangs would block all other repairs.
+4. The caller's ``wait_seconds`` is ignored. The wait for a turn has no deadline, and a repair that has its turns would
+   block all others during a long wait for a lease.
 """
 
 from __future__ import annotations

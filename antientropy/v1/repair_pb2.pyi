@@ -70,9 +70,7 @@ class ScanRequest(_message.Message):
     is_check: _builtins.bool
     """Whether to check that the store has the rows that the repair has assumed, instead of copying and indexing them."""
     turn_for: _builtins.str
-    """The endpoint of the coordinator, if it only asks for its turn or renews it. A request without this starts the scan.
-    0.2.0 has no turns, and starts the scan in either case.
-    """
+    """The endpoint of the coordinator, if it only asks for its turn or renews it. A request without this starts the scan."""
     held_turn: _builtins.int
     """The ID of a scan that must still have the turn, or 0."""
     def __init__(

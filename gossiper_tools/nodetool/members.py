@@ -165,7 +165,7 @@ def list_filling_stores(members: Sequence[Member]) -> list[tuple[str, str]]:
                 keyspace, _, name = value.partition(",")
                 mark = member.values.get(_MARK_KEY_PREFIX + key.removeprefix(_REPLICA_KEY_PREFIX))
                 marks.setdefault((keyspace, name or member.endpoint), set()).add(mark)
-    return sorted(store for store, found in marks.items() if found & {"filling", "empty"} and "filled" not in found)
+    return sorted(store for store, found in marks.items() if "filling" in found and "filled" not in found)
 
 
 def _build_forgotten_member(entry: RingMember) -> Member:

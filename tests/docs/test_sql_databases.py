@@ -26,15 +26,13 @@ SQLITE, POSTGRES = DIALECTS = "sqlite", "postgresql"
 PAST, FUTURE = "'2020-01-01 00:00:00.000001'", "'2999-01-01 00:00:00.000001'"
 LONG = "123456789012345678901234567890.123456789012345678901"
 DOCUMENTS = ["'null'", "'\"null\"'", "'7'", "'0.30000000000000004'", f"'[{LONG}]'", """'{"b":1,  "a":"é", "b":2}'"""]
-#: SQL literals by column type. The example of 0.2.0 could copy these.
-OLD_VALUES = {
+#: SQL literals by column type.
+COMMON_VALUES = {
     "TEXT": ["''", "'é\"\\'", "'007'"],
     "BIGINT": ["0", "9223372036854775807"],
     "DOUBLE PRECISION": ["1", "0.30000000000000004", "1e300"],
     "BOOLEAN": ["true", "false"],
     "TIMESTAMP": [PAST, "'0001-01-01 00:00:00.000000'", "'9999-12-31 23:59:59.999999'"],
-}
-COMMON_VALUES = OLD_VALUES | {
     "NUMERIC(30, 2)": ["0", "100", "-1.50", "1234567890123456789"],
     "NUMERIC": ["100", "0.000000000000123", "0.30000000000000004", "1e30"],
     "DATE": ["'2020-02-29'"],
@@ -186,7 +184,7 @@ def test_unsupported_column_is_rejected_by_name(create: Create, dialect: str, co
 
 @pytest.mark.parametrize("dialect", DIALECTS)
 def test_rows_keep_the_encoding_of_the_last_release(create: Create, old_example: Path, dialect: str) -> None:
-    for column, values in OLD_VALUES.items():
+    for column, values in COMMON_VALUES.items():
         database = create(dialect, column, "UUID" if dialect == POSTGRES else "TEXT")
         database.insert([*values, "NULL"])
         assert sorted(database.load().scan()) == sorted(database.load(example=old_example).scan())
@@ -207,17 +205,6 @@ def test_declared_types_keep_their_encoding(
     assert rows == list(source.load(sa.Column("x", declared), example=old_example).scan())
     target.load(sa.Column("x", declared)).merge(rows)
     assert target.dump() == source.dump()
-
-
-@pytest.mark.parametrize("dialect", DIALECTS)
-def test_releases_reject_each_others_json(create: Create, old_example: Path, dialect: str) -> None:
-    source, target = create(dialect, "JSON"), create(dialect, "JSON")
-    source.insert(["'\"[1]\"'"])
-    for sender, receiver in (EXAMPLE, old_example), (old_example, EXAMPLE):
-        rows = list(source.load(example=sender).scan())
-        with pytest.raises(KeyError, match="x"):
-            target.load(example=receiver).merge(rows)
-    assert target.dump() == []
 
 
 @pytest.mark.parametrize(

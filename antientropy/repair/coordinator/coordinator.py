@@ -120,7 +120,6 @@ class RepairCoordinator:
         self._scan_client = ScanClient(context, self.progress)
         self.copy_report: Final = CopyReport(unreadable=self._scan_client.unreadable)
         """The outcome for an application's own store, which is complete when the repair has ended."""
-        self._lease_wait_seconds = context.wait_seconds
         self._synced: list[SelectedRange] = []
         """The ranges that ``on_synced`` has yet to receive, with the peers on which they are in sync."""
         self.on_synced: RepairedCallback | None = None
@@ -202,13 +201,8 @@ class RepairCoordinator:
 
     async def _scan(self) -> None:
         """Have each replica copy its rows, and exclude the peers that cannot."""
-        context, clock = self.context, asyncio.get_running_loop().time
-        failures = await self._scan_client.take_turns(context.participants - self._failed_peers.keys())
-        started_at = clock()
+        failures = await self._scan_client.take_turns(self.context.participants - self._failed_peers.keys())
         failures |= await self._scan_client.scan()
-        # A member of 0.2.0 has no turns. It may run a scan and a check for every store before it accepts a session.
-        store_count = len(context.membership.ranges(context.keyspace)[0].replicas)
-        self._lease_wait_seconds += 2 * store_count * (clock() - started_at)
         for endpoint, reason in failures.items():
             self._exclude_peer(endpoint, reason)
 
@@ -295,7 +289,7 @@ class RepairCoordinator:
         """Decide how to continue with a group of which another repair holds at least one range."""
         waited_seconds = asyncio.get_running_loop().time() - wait.started_at
         reason = f"{error}; wait for that repair to finish, or cancel it"
-        if waited_seconds < (_SHARED_WAIT_SECONDS if len(group) > 1 else self._lease_wait_seconds):
+        if waited_seconds < (_SHARED_WAIT_SECONDS if len(group) > 1 else self.context.wait_seconds):
             if not wait.conflict_count:
                 # Two repairs that took their ranges in the same order would conflict in every one of them.
                 self.context.random.shuffle(queue)

@@ -96,8 +96,8 @@ class Scanner:
         scan = _Scan()
         if request.is_check:
             scan.may_start.set()
-        else:  # A coordinator of 0.2.0 does not ask for its turn, but has to wait for it too.
-            scan.coordinator = check_endpoint(request.turn_for) if request.turn_for else "another node"
+        else:
+            scan.coordinator = check_endpoint(request.turn_for)
         self._scans[keyspace, request.scan] = scan
         self._grant_turn(keyspace)
         return scan
@@ -108,9 +108,7 @@ class Scanner:
         if scan.is_abandoned:
             return pb.ScanResponse(is_finished=True, error=_LOST_TURN_MESSAGE)
         if not scan.may_start.is_set() and (turn := self._find_turn(keyspace)) is not None:
-            # A coordinator of 0.2.0 keeps waiting only while this number changes.
-            rows_read = sum(other.rows_read for (name, _), other in self._scans.items() if name == keyspace)
-            return pb.ScanResponse(rows_read=rows_read, waits_for=self._scans[keyspace, turn].coordinator)
+            return pb.ScanResponse(waits_for=self._scans[keyspace, turn].coordinator)
         error = scan.task.result() if scan.task is not None and scan.is_finished else ""
         return pb.ScanResponse(rows_read=scan.rows_read, is_finished=scan.is_finished, error=error)
 

@@ -455,10 +455,7 @@ def test_wait_joined_outlasts_the_wait_for_a_store_that_has_ended(
 
 
 @pytest.mark.parametrize(("ending", "wait_seconds"), [("kill", 120), ("stop", 15)])
-@pytest.mark.parametrize("mark", ["filling", "empty"])
-def test_filled_store_that_has_restarted_is_awaited_from_its_latest_end(
-    mark: str, ending: str, wait_seconds: int
-) -> None:
+def test_filled_store_that_has_restarted_is_awaited_from_its_latest_end(ending: str, wait_seconds: int) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         (a,), new = await start_filled(cluster, 1), Store({}, HOUR)
@@ -466,7 +463,7 @@ def test_filled_store_that_has_restarted_is_awaited_from_its_latest_end(
         await add_worker(cluster, new)
         await cluster.kill(a.member)
         await cluster.restart(a.member, wait=False)
-        await a.member.publish({MARK_KEY: mark})
+        await a.member.publish({MARK_KEY: "filling"})
         await asyncio.sleep(200)
         await getattr(cluster, ending)(a.member)
         await asyncio.sleep(wait_seconds - 1)

@@ -17,8 +17,7 @@ from repair_peers import PeerNetwork
 from replicated_dicts import HOUR, Store, count_scans, fail, in_cluster, list_workers, number_rows
 
 from antientropy import AsyncReplicator, RepairError, RepairState
-from antientropy.limits import REPAIR_SECONDS_MAX
-from antientropy.replicator.triggers import finish_repair
+from antientropy.errors import PeerError
 from antientropy.v1.repair_pb2 import ScanRequest
 from gossiper.testing import Fault, FaultKind, MemoryCluster
 
@@ -189,6 +188,17 @@ def test_lost_turn_is_not_granted_again() -> None:
         await peers.close()
 
 
+def test_scan_without_a_turn_is_rejected() -> None:
+    @in_cluster
+    async def _(_cluster: MemoryCluster) -> None:
+        peers = PeerNetwork()
+        node = peers.add_node()
+        (keyspace,) = node.service.watermarks
+        with pytest.raises(PeerError, match="endpoint"):
+            await peers.make_client(node).scan(ScanRequest(keyspace=keyspace, scan=1))
+        await peers.close()
+
+
 def test_repair_is_repeated_if_a_store_restarts_during_its_scan() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -327,13 +337,12 @@ def test_stores_of_two_releases_are_filled(old_type: Any, releases: str, caplog:
         source, *new = tables = [Table(rows, HOUR) for rows in (number_rows(2_560), {}, {}, {})]
         for table, release in zip(tables, releases.split(), strict=True):
             table.replicator_type = old_type if release == "old" else AsyncReplicator
-        # A scan takes 150 s. The last release notices progress only after 256 rows.
-        await start(cluster, source, scan_seconds=150 / 256)
+        await start(cluster, source, scan_seconds=150 / 256)  # A scan takes 150 s.
         for table in new:
             await cluster.start_node(setup=table.attach, wait=False)
         await wait_until(lambda: all(table.is_ready() for table in new), 900)
         assert all(table.rows == source.rows for table in new)
-        assert releases.startswith("old") or "cannot copy" not in caplog.text
+        assert "cannot copy" not in caplog.text
 
 
 @pytest.mark.parametrize("releases", ["old new", "new old"])
@@ -351,7 +360,7 @@ def test_workers_of_two_releases_do_not_wait_for_each_other(old_type: Any, relea
         assert new.rows == ROWS
 
 
-def test_simultaneous_repair_by_the_last_release_is_never_wrong_or_stuck(old_type: Any) -> None:
+def test_simultaneous_repair_by_the_last_release_takes_its_turn(old_type: Any) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         tables = [Table(ROWS | {number: (1, "own")}) for number in range(4)]
@@ -359,30 +368,8 @@ def test_simultaneous_repair_by_the_last_release_is_never_wrong_or_stuck(old_typ
         await start(cluster, *tables, scan_seconds=40)
 
         async def repair(table: Table) -> None:
-            while (await table.replicator.repair()).state.name != "COMPLETED":
-                await asyncio.sleep(30)
+            assert (await table.replicator.repair()).state.name == "COMPLETED"
             assert all(len(other.rows) == len(ROWS) + 4 for other in tables)
 
         async with asyncio.timeout(1_500):
             await asyncio.gather(*map(repair, tables))
-
-
-def test_scan_that_hangs_in_the_last_release_does_not_let_an_operator_hold_the_turns(old_type: Any) -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        a, b, old = Table(ROWS), Table({}), Table(number_rows(5))
-        old.replicator_type = old_type
-        await start(cluster, a, b, old, scan_seconds=0)
-        a.scan_seconds = 40
-        # This is the call of ``nodetool repair``, which needs a real gRPC server.
-        updates = a.replicator._keyspaces.get_service().repair("kv", wait_seconds=REPAIR_SECONDS_MAX)
-        operator, clock = asyncio.create_task(finish_repair(updates)), asyncio.get_running_loop().time
-        times = [clock()]
-        operator.add_done_callback(lambda _: times.append(clock()))
-        await asyncio.sleep(10)
-        old.scan_seconds = math.inf
-        async with asyncio.timeout(900):
-            results = await asyncio.gather(operator, b.replicator.repair(), old.replicator.repair())
-        assert (results[0].state, b.rows) == (RepairState.PARTIAL, ROWS)
-        # Its own scan, and then the wait that troubleshooting.md gives: a minute, plus two scans per store.
-        assert times[1] - times[0] == pytest.approx(40 + 60 + 2 * 3 * 40, abs=20), results[0].message

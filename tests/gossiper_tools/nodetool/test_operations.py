@@ -269,10 +269,10 @@ async def test_status_lists_nodes_that_are_up_but_not_serving(run: Run) -> None:
     ("name", "marks", "status", "expected"),
     [
         ("", {A: "filled", B: "filling", C: "filling"}, "NORMAL", [B]),
-        ("", {A: "empty", B: "unknown"}, "NORMAL", [A]),
+        ("", {A: "filling", B: "unknown"}, "NORMAL", [A]),
         ("", {B: "filling"}, "shutdown", []),
         ("db", {A: "filled", B: "filling"}, "NORMAL", []),
-        ("db", {A: "filling", B: "empty", C: "filled"}, "NORMAL", ["db"]),
+        ("db", {A: "filling", B: "filling", C: "filled"}, "NORMAL", ["db"]),
         ("db", {A: "filling", B: "unknown"}, "NORMAL", ["db"]),
     ],
 )
