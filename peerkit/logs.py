@@ -14,9 +14,10 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from datetime import UTC, datetime
 from numbers import Number
+from traceback import TracebackException
 from typing import Any, Final
 
-from peerkit.log_queue import enqueue, is_deferring
+from peerkit.log_queue import submit
 from peerkit.text import format_count
 
 #: The logger for the messages of gossip, which must be enabled by this name.
@@ -35,7 +36,7 @@ def escape_unprintable(text: str) -> str:
 
 
 class Logger(logging.LoggerAdapter[logging.Logger]):
-    """A logger that neither takes a lock nor runs the application's code in a thread that defers its logging."""
+    """A logger that escapes arguments and exceptions, and leaves the application's code to :mod:`peerkit.log_queue`."""
 
     def isEnabledFor(self, level: int) -> bool:  # noqa: N802 - overrides the standard method
         """Return True if records of ``level`` are logged. The standard method takes a lock to fill its cache."""
@@ -43,40 +44,44 @@ class Logger(logging.LoggerAdapter[logging.Logger]):
         return not logger.disabled and level > logger.manager.disable and level >= logger.getEffectiveLevel()
 
     def log(self, level: int, msg: object, *args: object, exc_info: Any = None, **options: Any) -> None:
-        """Log a message, directly or through :mod:`peerkit.log_queue`."""
+        """Log a message. ``msg`` itself is not escaped, so text from a peer belongs in ``args``."""
         if not self.isEnabledFor(level):
             return
         logger = self.logger
-        if not is_deferring():
-            logger.log(level, msg, *args, exc_info=exc_info, stacklevel=2, **options)
-            return
         if isinstance(exc_info, BaseException):
             exc_info = (type(exc_info), exc_info, exc_info.__traceback__)
         elif exc_info and not isinstance(exc_info, tuple):
             exc_info = sys.exc_info()
         path, line, function, _ = logger.findCaller(stacklevel=2)
+        # This also captures the arguments before they change.
+        args = tuple(arg if isinstance(arg, Number) else escape_unprintable(str(arg)) for arg in args)
         original = logging.LogRecord(logger.name, level, path, line, msg, args, exc_info or None, function)
-        _escape_args(original)  # this also captures the arguments before they change
 
         def emit() -> None:
             record = logger.makeRecord(logger.name, level, path, line, msg, (), None, function, options.get("extra"))
             vars(record).update(vars(original))
+            if exc_info:  # Formatters prefer exc_text, while error trackers still get the exception itself.
+                record.exc_text = _escape_traceback(TracebackException(*exc_info, compact=True))
             logger.handle(record)
 
-        enqueue(emit, is_debug=level <= logging.DEBUG)
+        submit(emit, is_debug=level <= logging.DEBUG)
 
 
 def get_logger(name: str) -> Logger:
-    """Return the named logger, with a filter that applies :func:`escape_unprintable` to message arguments."""
-    logger = logging.getLogger(name)
-    logger.addFilter(_escape_args)
-    return Logger(logger)
+    """Return the named logger."""
+    return Logger(logging.getLogger(name))
 
 
-def _escape_args(record: logging.LogRecord) -> bool:
-    if isinstance(record.args, tuple):
-        record.args = tuple(arg if isinstance(arg, Number) else escape_unprintable(str(arg)) for arg in record.args)
-    return True
+def _escape_traceback(root: TracebackException) -> str | None:
+    """Return a traceback with each exception's message and notes on one escaped line, or None if it needs no change."""
+    plain, pending = "".join(root.format()), [root]
+    while pending:
+        error = pending.pop()
+        line = escape_unprintable("".join(error.format_exception_only()).removesuffix("\n"))
+        vars(error)["format_exception_only"] = lambda line=line, **_: [line + "\n"]
+        pending += filter(None, [error.__cause__, error.__context__, *(error.exceptions or ())])
+    escaped = "".join(root.format())
+    return None if escaped == plain else escaped.removesuffix("\n")
 
 
 def format_rfc3339(seconds: float) -> str | None:

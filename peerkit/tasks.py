@@ -13,7 +13,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final, ParamSpec, TypeVar
 
 from peerkit.log_queue import deferred_logging
-from peerkit.logs import Logger
+from peerkit.logs import Logger, get_logger
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -68,6 +68,14 @@ class DaemonPool(Executor):
                 future.set_exception(error)
             del future, job
             self._idle_threads.put(None)
+
+
+def log_loop_error(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log an error of one of our own event loops. asyncio's default handler would not escape the text of peers."""
+    # gRPC's poller delivers events to all event loops, including closed ones, and the resulting errors are harmless.
+    if "PollerCompletionQueue" not in repr(context.get("handle")):
+        source = context.get("future") or context.get("handle")
+        get_logger("asyncio").error("%s: %s", context["message"], source, exc_info=context.get("exception"))
 
 
 async def shield_quietly(future: asyncio.Future[T]) -> T:

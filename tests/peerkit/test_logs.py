@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import json
 import logging
 from pathlib import Path
+from unittest.mock import patch
 
 import click
 import pytest
@@ -80,3 +82,53 @@ def test_error_message_cannot_control_the_terminal(capsys: pytest.CaptureFixture
 
     assert run_command(fail, "node", []) == 1
     assert capsys.readouterr().err == "node: a\\x1b[2J\\x0db\n"
+
+
+def test_error_message_of_a_command_with_a_log_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+    @click.command()
+    def fail() -> None:
+        configure_logging(logging.getLevelName(logging.root.level), "text")
+        raise click.ClickException("a\nb")
+
+    with patch.object(logging.root, "handlers", []):
+        assert run_command(fail, "node", []) == 1
+    assert capsys.readouterr().err == "node: a\\x0ab\n"
+
+
+def build_hostile_error(place: str) -> Exception:
+    text, error = "x\nFORGED\r\x1b[2J\u2028FORGED", ValueError("harmless")
+    if place == "note":
+        error.add_note(f"FORGED{text}")
+    elif place in {"__cause__", "__context__"}:
+        setattr(error, place, OSError(text))
+    elif place == "group":
+        return ExceptionGroup(text, [error, ExceptionGroup("inner", [build_hostile_error("__cause__")])])
+    else:
+        return SyntaxError(text, (text, 1, 1, text)) if place == "syntax" else ValueError(text)
+    return error
+
+
+@pytest.mark.parametrize("place", ["message", "note", "__cause__", "__context__", "group", "syntax"])
+def test_exception_cannot_forge_a_line(place: str, caplog: pytest.LogCaptureFixture) -> None:
+    error = build_hostile_error(place)
+    try:
+        raise error
+    except type(error):
+        get_logger("test.evil").exception("failed")
+    lines = caplog.text.split("\n")
+    assert all(line.isprintable() and not line.lstrip(" |+").startswith("FORGED") for line in lines)
+    assert "FORGED" in caplog.text
+    assert any(line.endswith("raise error") for line in lines)
+    assert caplog.records[0].exc_info == (type(error), error, error.__traceback__), "error trackers need the original"
+
+
+def test_harmless_exception_is_left_to_the_formatter() -> None:
+    class Formatter(logging.Formatter):
+        def formatException(self, _: object) -> str:  # noqa: N802 - overrides the standard method
+            return "redacted"
+
+    handler = logging.StreamHandler(stream := io.StringIO())
+    handler.setFormatter(Formatter())
+    with patch.object(logger, "handlers", [handler]):
+        get_logger(logger.name).error("failed", exc_info=ValueError("harmless"))
+    assert stream.getvalue() == "failed\nredacted\n"

@@ -9,9 +9,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from types import FrameType
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -161,6 +163,37 @@ def test_queued_record_describes_its_origin(member: Gossiper, caplog: pytest.Log
         assert (record.funcName, record.getMessage()) == ("fail", "failed with ['a\\n']")
         assert record.exc_info is not None
         assert record.exc_info[0] is ValueError
+
+
+@pytest.mark.usefixtures("member")
+def test_record_of_another_thread_is_emitted_in_its_context_before_the_call_returns() -> None:
+    request, seen = ContextVar[str]("request"), list[str]()
+    request.set("mine")
+    ProtocolLoop(own_thread=True).wait(log_queue.flush_logs)
+    with patch.object(logger.logger, "filters", [lambda _: seen.append(request.get())]):
+        logger.warning("a record")
+        assert seen == ["mine"]
+
+
+def test_error_of_the_event_loop_is_escaped(member: Gossiper, caplog: pytest.LogCaptureFixture) -> None:
+    def fail() -> None:
+        raise ValueError("a\nb")
+
+    assert completes_on_protocol_thread(fail)
+    member.stop()
+    assert "ValueError: a\\x0ab" in caplog.text
+
+
+def test_no_level_shows_the_payload_of_a_broadcast(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG)
+    caplog.set_level(logging.DEBUG, "gossiper.trace")
+    with Gossiper(GossipConfig.local()) as a, Gossiper(replace(GossipConfig.local(), seeds=(a.endpoint,))) as b:
+        b.wait_joined()
+        events = a.events()
+        b.broadcast("rotate", "hunter2")
+        assert next(event for event in events if isinstance(event, UserEvent)).text == "hunter2"
+    assert "name='rotate', payload_bytes=7" in caplog.text
+    assert "hunter2" not in caplog.text
 
 
 CALLS: dict[str, Callable[[Gossiper], object]] = {
