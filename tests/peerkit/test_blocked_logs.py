@@ -85,6 +85,23 @@ def test_application_exits_with_its_own_status_and_exit_functions(kind: str, tmp
     assert (tmp_path / "exited").exists()
 
 
+def test_blocking_member_starts_and_exits_at_debug_level(tmp_path: Path) -> None:
+    source = """
+import logging, pathlib, sys
+from gossiper import GossipConfig, Gossiper
+
+def report(_):
+    pathlib.Path(sys.argv[1], "ready").touch()
+
+logging.basicConfig(level=logging.DEBUG, stream=sys.stdout)
+member = Gossiper(GossipConfig.local())
+member.run_periodically("report", report, interval_seconds=1)
+member.run_until_signal()
+"""
+    with open_full_pipe() as (_, pipe), run_python("-c", source, tmp_path, stdout=pipe) as process:
+        assert terminate_when_ready(process, tmp_path) == 0
+
+
 def test_slow_reader_gets_all_records(tmp_path: Path) -> None:
     def read_slowly() -> bytes:
         log = b""
