@@ -29,7 +29,7 @@ TIMEOUT_SECONDS_DEFAULT: Final = 10.0
 WATCH_INTERVAL_SECONDS: Final = 1.0
 #: The longest host name DNS allows (RFC 1035).
 HOST_LENGTH_MAX: Final = 253
-_HOST_PATTERN: Final = re.compile(r"[A-Za-z0-9_.-]+|[0-9A-Fa-f:.]+(%[A-Za-z0-9_.-]+)?")
+_HOST_PATTERN: Final = re.compile(r"[A-Za-z0-9_.-]+|([0-9A-Fa-f]*:){2}[0-9A-Fa-f:.]*(%[A-Za-z0-9_.-]+)?")
 
 _COMMON_OPTIONS_HELP: Final = """
 
@@ -43,8 +43,8 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 class Options:
     """The common options, which select the node to connect to and the output format."""
 
-    host: str = ""
-    """The host of the node, or an empty string for this machine."""
+    address: tuple[str, int | None] = ("", None)
+    """The host of ``-h``, or an empty string for this machine, and the port if ``-h`` includes one."""
     port: int | None = None
     cluster: str | None = None
     timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT
@@ -98,7 +98,7 @@ def connect(options: Options, *, keyspace: str | None = None, must_be_unique: bo
         The client.
 
     Raises:
-        NodetoolError: The credentials are invalid, or ``--cluster`` does not lead to a suitable member.
+        NodetoolError: The credentials are invalid, the ports conflict, or ``--cluster`` finds no suitable member.
         UnreachableError: A call in the block could not reach the node.
     """
     from gossiper_tools.nodetool.connection import NodeClient  # noqa: PLC0415 - importing gRPC would slow down `--help`
@@ -107,11 +107,14 @@ def connect(options: Options, *, keyspace: str | None = None, must_be_unique: bo
     from peerkit.tls.settings import SecuritySettings  # noqa: PLC0415
 
     security = SecuritySettings(**get_credential_options())
-    cluster, port, seconds = options.cluster, options.port, options.timeout_seconds
+    cluster, (host, port), seconds = options.cluster, options.address, options.timeout_seconds
+    port = port or options.port
+    if options.port not in {None, port}:  # A guess could drain the wrong node.
+        raise NodetoolError(f"-h has port {port}, but -p is {options.port}; omit one of them", ExitStatus.USAGE)
     try:
-        if cluster is not None and not options.host and port is None:
+        if cluster is not None and not host and port is None:
             port = find_member_port(cluster, seconds, security, keyspace=keyspace, must_be_unique=must_be_unique)
-        node = NodeClient(options.host, port or PORT_DEFAULT, seconds, security, cluster)
+        node = NodeClient(host, port or PORT_DEFAULT, seconds, security, cluster)
     except TlsError as error:
         raise NodetoolError(str(error), ExitStatus.USAGE) from None
     with node:
@@ -120,17 +123,23 @@ def connect(options: Options, *, keyspace: str | None = None, must_be_unique: bo
         try:
             yield node
         except UnreachableError as error:
-            if options.host or port or not error.message.startswith("cannot reach"):
+            if host or port or not error.message.startswith("cannot reach"):
                 raise
             hint = "for a member that has only a cluster name, use --cluster NAME"
             raise UnreachableError(f"{error.message} ({hint})") from None
 
 
-def _parse_host(text: str) -> str:
-    host = text[1:-1] if text.startswith("[") and text.endswith("]") else text
+def parse_address(text: str) -> tuple[str, int | None]:
+    """Return the host, without brackets, and the port of ``HOST[:PORT]``. An IPv6 address needs brackets for a port.
+
+    Raises:
+        click.BadParameter: The host or the port is invalid.
+    """
+    host, port = text.rsplit(":", 1) if text.count(":") == 1 or "]:" in text else (text, None)
+    host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     if len(host) > HOST_LENGTH_MAX or not _HOST_PATTERN.fullmatch(host):
-        raise click.BadParameter(f"{text!r} is not a host name or an IP address; use -p to specify the port")
-    return host
+        raise click.BadParameter(f"{text!r} is not a valid address; expected HOST, HOST:PORT or [IPV6]:PORT")
+    return host, None if port is None else _parse_port(port)
 
 
 def _parse_port(text: str) -> int:
@@ -181,9 +190,10 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
         click.option(
             "-h",
             "--host",
-            type=_parse_host,
-            metavar="HOST",
-            help="Host of the node.  [default: this machine]",
+            "address",
+            type=parse_address,
+            metavar="HOST[:PORT]",
+            help="Address of the node.  [default: this machine]",
             **common_kwargs,
         ),
         click.option(

@@ -48,7 +48,7 @@ def parse_token(text: str) -> int:
         click.BadParameter: The string is not a number, or the number is out of range.
     """
     try:
-        number = int(text, 0)
+        number = int(text, 16 if "x" in text.lower() else 10)
     except ValueError:
         raise click.BadParameter(f"{text!r} is not a decimal number or a hexadecimal number prefixed with 0x") from None
     if not 0 <= number <= TOKEN_MAX:

@@ -19,7 +19,7 @@ from gossiper_tools.nodetool.errors import (
     UnreachableError,
 )
 from gossiper_tools.nodetool.members import list_members
-from gossiper_tools.nodetool.options import PORT_DEFAULT, Options, connect, node_command
+from gossiper_tools.nodetool.options import PORT_DEFAULT, Options, connect, node_command, parse_address
 from gossiper_tools.nodetool.render import format_endpoints, to_single_line
 from gossiper_tools.nodetool.ring import (
     describe_wait,
@@ -402,18 +402,18 @@ def removenode(options: Options, host_id: str, *, force: bool) -> None:
 
 
 @node_command("nodetool assassinate 10.0.0.7:7000", "nodetool assassinate --force 10.0.0.7:7000")
-@click.argument("endpoint", metavar="HOST[:PORT]")
+@click.argument("target", type=parse_address, metavar="HOST[:PORT]")
 @click.option(
     "-f", "--force", is_flag=True, help="Remove it even if it is still sending heartbeats. A live node will rejoin."
 )
-def assassinate(options: Options, *, endpoint: str, force: bool) -> None:
+def assassinate(options: Options, *, target: tuple[str, int | None], force: bool) -> None:
     """Forcibly remove an endpoint from the cluster.
 
     This is a last resort. Try removenode first. A member of a sharded cluster can only be removed with removenode.
     The default port is 7000.
     """
-    if ":" not in endpoint:
-        endpoint = f"{endpoint}:{PORT_DEFAULT}"
+    host, port = target
+    endpoint = f"[{host}]:{port or PORT_DEFAULT}" if ":" in host else f"{host}:{port or PORT_DEFAULT}"
     with connect(options) as node:
         response = node.execute("Assassinate", endpoint=endpoint, force=force)
     options.show(

@@ -199,6 +199,7 @@ ALL_OPTIONS = RepairOptions(
     [
         ("-hosts 127.0.0.1:7001 --in-hosts 10.0.0.2 -st 0x10 -pl -full -force -tr", ALL_OPTIONS),
         ("--in-hosts 127.0.0.1:7001 -hosts 10.0.0.2 --start-token 16 --pull --full --force --trace", ALL_OPTIONS),
+        ("-st 0010 -et 0X00ff", RepairOptions(token_ranges=(TokenRange(10, 255),))),
         ("-et 0", RepairOptions(token_ranges=(TokenRange(0, 0),))),
         (f"-st 0 -et {TOKEN_MAX}", RepairOptions(token_ranges=(TokenRange(0, TOKEN_MAX),))),
         ("-pr -prv", RepairOptions(primary_only=True, mode=RepairMode.PREVIEW)),

@@ -128,7 +128,15 @@ def test_help_command_and_help_option_are_equivalent(run: Run) -> None:
         (["help", "repiar"], ["'repiar'", "did you mean 'repair'"]),
         (["-p", "0", "status"], ["--port", "'0'", "65535"]),
         (["status", "-p", "x"], ["'x'", "65535", "nodetool status --help"]),
-        (["-h", "10.0.0.1/x", "status"], ["'10.0.0.1/x'", " -p "]),
+        (["-h", "10.0.0.1/x", "status"], ["'10.0.0.1/x'", "HOST:PORT"]),
+        *(
+            (["-h", address, "status"], ["--host"])
+            for address in ("a:", ":7000", "a:0", "a:65536", "a:b", "10.0.0.1:1:2", "[::1]:", "[::1", "[::1]7000", "")
+        ),
+        (["-h", "127.0.0.1:1", "drain", "-p", "2"], ["-h", "-p"]),
+        (["-p", "2", "-h", "[::1]:1", "drain"], ["-h", "-p"]),
+        (["repair", "-st", "-007"], ["unsigned"]),
+        (["repair", "-st", "00ff"], ["0x"]),
         (["status", "--wait-seconds", "3"], ["--wait-seconds", "--wait-alive"]),
         (["repair", "-st", "9", "-et", "8"], ["--start-token", "--end-token"]),
         (["repair", "--preview", "--pull"], ["--preview", "--pull", "nodetool repair --help"]),
