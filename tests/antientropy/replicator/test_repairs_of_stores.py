@@ -73,6 +73,43 @@ def test_repair_is_not_repeated_needlessly(fault: str) -> None:
         assert len({update.repair_id async for update in get_service(a).repair("kv")}) == 1
 
 
+@pytest.mark.parametrize("is_noticed", [False, True])
+@pytest.mark.parametrize("fault", ["crash", "silence"])
+def test_any_store_repairs_the_primary_range_of_a_first_store_that_does_not_reply(fault: str, is_noticed: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, c = await start_workers(cluster, 1, 1, 1)
+        if fault == "crash":
+            await cluster.kill(a.member)
+        else:
+            for store in b, c:
+                cluster.network.cut(a.member.endpoint, store.member.endpoint)
+        await asyncio.sleep(60 if is_noticed else 0)
+        assert c.member.is_alive(a.member.endpoint) is not is_noticed
+        b.rows = number_rows(1)
+        result = await finish_repair(get_service(c).repair("kv", RepairOptions(primary_only=True)))
+        assert (result.state, list(result.skipped), c.rows) == (RepairState.PARTIAL, [a.member.endpoint], b.rows)
+
+
+@pytest.mark.parametrize("event", ["nothing", "one worker crashes", "stop", "leave"])
+def test_only_the_first_running_store_repairs_the_primary_range(event: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, *_ = stores = await start_workers(cluster, 2, 1, 1)
+        if event == "one worker crashes":
+            await cluster.kill(list_workers(cluster, a)[0])
+        elif event != "nothing":
+            for worker in list_workers(cluster, stores.pop(0)):
+                if event == "leave":
+                    await worker.leave()
+                await cluster.stop(worker)
+        await asyncio.sleep(60)
+        options = RepairOptions(primary_only=True)
+        results = [await finish_repair(get_service(store).repair("kv", options)) for store in stores]
+        assert {result.state for result in results} == {RepairState.COMPLETED}
+        assert [result.store_count for result in results] == [len(stores), *[1] * (len(stores) - 1)]
+
+
 def test_stopped_store_is_named_and_holds_no_rows() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
