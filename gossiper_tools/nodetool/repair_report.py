@@ -330,6 +330,10 @@ def has_differences(update: RepairUpdate) -> bool:
     return statistics.rows_differing > 0 or statistics.pairs_equal < statistics.pairs_compared
 
 
+def _has_compared(update: RepairUpdate) -> bool:
+    return update.statistics.pairs_compared > 0 or has_differences(update)
+
+
 def format_byte_count(count: int) -> str:
     """Format an exact byte count, followed by a human-readable size if it is at least 1 KiB."""
     return f"{count:,} ({format_bytes(count)})" if count >= 1024 else str(count)
@@ -419,6 +423,8 @@ def format_repair_summary(update: RepairUpdate, mode: str, *, verbose: bool) -> 
     lines += format_statistics(update, mode, verbose=verbose)
     lines += _format_findings(update, verbose=verbose)
     if state in {"completed", "partial"}:
+        if mode in {"preview", "validate"} and not _has_compared(update):
+            return "\n".join([*lines, "", "Nothing was compared"])
         if mode in {"preview", "validate"} and state == "partial" and not has_differences(update):
             lines += ["", "The check is incomplete. No difference was found among the replicas that were compared"]
         elif mode == "preview":
@@ -527,7 +533,7 @@ def report_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_co
     Raises:
         BrokenPipeError: The output pipe was closed.
         OutputError: The output cannot be written. The message includes the outcome of the repair.
-        NodetoolError: The repair did not complete, or ``exit_code`` is set and the replicas differ.
+        NodetoolError: The repair did not complete, or ``exit_code`` is set and the replicas differ or were not compared.
     """
     try:
         options.show(repair_to_json(update, mode), format_repair_summary(update, mode, verbose=verbose))
@@ -551,3 +557,6 @@ def report_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_co
         )
     if exit_code and has_differences(update):
         raise NodetoolError("the replicas differ", ExitStatus.DIFFERENCES)
+    # A script takes status 0 for replicas that are in sync. If -pr has selected no token, other nodes check them all.
+    if exit_code and not _has_compared(update) and update.selected_ratio:
+        raise NodetoolError("nothing was compared, because no other replica participated", ExitStatus.PARTIAL_SUCCESS)
