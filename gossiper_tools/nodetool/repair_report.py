@@ -154,7 +154,7 @@ def format_repairs(repairs: Sequence[RepairInfo], now: float) -> str:
             format_percent(repair.progress) if _has_progress(repair) else "-",
             format_age(repair.started_at, now),
             format_duration(repair.statistics.elapsed_seconds),
-            f"{repair.statistics.rows_differing:,}",
+            f"{'>=' if _is_incomplete(repair) else ''}{repair.statistics.rows_differing:,}",
             f"{'>=' if _is_incomplete(repair) else ''}{repair.statistics.rows_moved:,}",
             format_bytes(repair.statistics.find_bytes),
             escape_unprintable(repair.coordinator),

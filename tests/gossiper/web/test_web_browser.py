@@ -152,3 +152,23 @@ def test_page_shows_the_last_run_the_next_run_and_the_delay_of_each_job(site: Si
     report = site.observer.jobs()[1]
     shown_seconds = healthy.locator("time").evaluate_all("times => times.map(time => Date.parse(time.title) / 1000)")
     assert shown_seconds == [int(time.timestamp()) for time in (report.started_at, report.next_run_at) if time]
+
+
+@pytest.mark.parametrize(
+    ("state", "count", "expected"),
+    [
+        ("completed", 0, "0 rows"),
+        ("streaming", 2, "2 rows"),
+        ("partial", 2, "at least 2 rows"),
+        *((state, 0, "an unknown number of rows") for state in ("partial", "failed", "cancelled")),
+    ],
+)
+def test_page_shows_no_exact_count_for_an_incomplete_repair(site: Site, state: str, count: int, expected: str) -> None:
+    repair = {"state": state, "mode": "repair", "ended_at": None if state == "streaming" else 1, "progress": 0.5}
+    repair |= dict.fromkeys(("rows_differing", "rows_moved", "find_bytes", "move_bytes"), count)
+    application = WebPage(site.cluster.start_node(), repairs=lambda: {"ranges": [], "repairs": [repair]})
+    with closing(WebListener(application, "0")) as listener:
+        site.page.goto(f"http://{listener.address}/")
+        totals = site.page.locator("#running p").last
+        expect(totals).to_have_text(re.compile(f"^{expected} differed .*, {expected} streamed", re.IGNORECASE))
+        site.page.goto("about:blank")
