@@ -98,7 +98,8 @@ def connect(options: Options, *, keyspace: str | None = None, must_be_unique: bo
         The client.
 
     Raises:
-        NodetoolError: The credentials are invalid, the ports conflict, or ``--cluster`` finds no suitable member.
+        NodetoolError: The credentials are invalid, or ``--cluster`` does not lead to a suitable member.
+        click.UsageError: ``-h`` and ``-p`` have different ports.
         UnreachableError: A call in the block could not reach the node.
     """
     from gossiper_tools.nodetool.connection import NodeClient  # noqa: PLC0415 - importing gRPC would slow down `--help`
@@ -110,7 +111,7 @@ def connect(options: Options, *, keyspace: str | None = None, must_be_unique: bo
     cluster, (host, port), seconds = options.cluster, options.address, options.timeout_seconds
     port = port or options.port
     if options.port not in {None, port}:  # A guess could drain the wrong node.
-        raise NodetoolError(f"-h has port {port}, but -p is {options.port}; omit one of them", ExitStatus.USAGE)
+        raise click.UsageError(f"-h has port {port}, but -p is {options.port}; omit one of them")
     try:
         if cluster is not None and not host and port is None:
             port = find_member_port(cluster, seconds, security, keyspace=keyspace, must_be_unique=must_be_unique)
@@ -138,7 +139,7 @@ def parse_address(text: str) -> tuple[str, int | None]:
     host, port = text.rsplit(":", 1) if text.count(":") == 1 or "]:" in text else (text, None)
     host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     if len(host) > HOST_LENGTH_MAX or not _HOST_PATTERN.fullmatch(host):
-        raise click.BadParameter(f"{text!r} is not a valid address; expected HOST, HOST:PORT or [IPV6]:PORT")
+        raise click.BadParameter(f"{text!r} is not an address; expected HOST:PORT, [IPV6]:PORT or HOST with -p PORT")
     return host, None if port is None else _parse_port(port)
 
 

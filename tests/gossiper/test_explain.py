@@ -560,6 +560,7 @@ def test_endpoint_is_resolved_by_address_host_id_or_host_name() -> None:
     for name, endpoint in {
         "10.0.0.1": B,
         "::1": "[::1]:7000",
+        "[::1]": "[::1]:7000",
         f"host-{C}": C,
         "unknown.example": "unknown.example",
     }.items():

@@ -154,6 +154,10 @@ async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) ->
             {"endpoint": B, "host_id": HOST_ID},
         ),
         (["assassinate", C], f"Assassinated {C}\n", {"endpoint": C, "forced": False}),
+        *(
+            (["assassinate", host], "Assassinated [::1]:7000\n", {"endpoint": "[::1]:7000", "forced": False})
+            for host in ("::1", "[::1]", "[::1]:7000")
+        ),
         (["assassinate", "--force", C], f"Assassinated {C}\n", {"endpoint": C, "forced": True}),
         (
             ["reloadseeds"],

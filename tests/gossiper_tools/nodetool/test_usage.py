@@ -128,7 +128,7 @@ def test_help_command_and_help_option_are_equivalent(run: Run) -> None:
         (["help", "repiar"], ["'repiar'", "did you mean 'repair'"]),
         (["-p", "0", "status"], ["--port", "'0'", "65535"]),
         (["status", "-p", "x"], ["'x'", "65535", "nodetool status --help"]),
-        (["-h", "10.0.0.1/x", "status"], ["'10.0.0.1/x'", "HOST:PORT"]),
+        (["-h", "10.0.0.1/x", "status"], ["'10.0.0.1/x'", " -p "]),
         *(
             (["-h", address, "status"], ["--host"])
             for address in ("a:", ":7000", "a:0", "a:65536", "a:b", "10.0.0.1:1:2", "[::1]:", "[::1", "[::1]7000", "")
