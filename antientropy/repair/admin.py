@@ -230,12 +230,14 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
             context: The gRPC context of the call.
 
         Returns:
-            One summary for each range that this node holds.
+            One summary for each range that this node holds, or for each keyspace if ``names_only`` is set.
         """
         async with _abort_on_error(context):
             keyspaces = (
                 [self._resolve_keyspace(request.keyspace)] if request.keyspace else sorted(self._service.keyspaces)
             )
+            if request.names_only:  # A failed store or a peer that hangs must not hide the other keyspaces.
+                return pb.SummarizeRepairsResponse(ranges=[pb.RangeSummary(keyspace=name) for name in keyspaces])
             response = pb.SummarizeRepairsResponse(now=self._clock())
             if self._scheduler is not None:
                 await self._scheduler.refresh()

@@ -755,16 +755,20 @@ class SummarizeRepairsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     KEYSPACE_FIELD_NUMBER: _builtins.int
+    NAMES_ONLY_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. If empty, all keyspaces are included."""
+    names_only: _builtins.bool
+    """Return one entry for each keyspace, with only its name. A node of 0.3.0 ignores this, and returns the summaries."""
     def __init__(
         self,
         *,
         keyspace: _builtins.str = ...,
+        names_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "names_only", b"names_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -64,7 +64,7 @@ _OPTIONS: Final = {
         ),
         "-inc --incremental": "every repair compares all rows, and streams only those that differ; omit it",
         "-paxos-only --paxos-only -skip-paxos --skip-paxos": "there is no Paxos state to repair",
-        "-iuk --ignore-unreplicated-keyspaces": "a repair covers one keyspace; omit it",
+        "-iuk --ignore-unreplicated-keyspaces": "a keyspace with only one replica is not an error; omit it",
     },
     "cleanup": {"-j --jobs": "the node drops partitions by itself, and this command only waits; omit it"},
     "info": {"-T --tokens": "nodes own partitions instead of tokens; use 'nodetool ring'"},

@@ -189,16 +189,18 @@ class NodeClient:
         only_replica, _reason = self.try_describe_replica()
         if only_replica is not None:
             return [only_replica]
-        # If there are several keyspaces, their names are only available from the repair summaries.
-        summaries = self.try_summarize_repairs()
-        names = set() if summaries is None else {summary.keyspace for summary in summaries.ranges}
-        replicas = [self.try_describe_replica(name)[0] for name in sorted(names)]
+        replicas = [self.try_describe_replica(name)[0] for name in self.list_keyspaces()]
         return [replica for replica in replicas if replica is not None]
 
-    def try_summarize_repairs(self) -> Any:
+    def list_keyspaces(self) -> list[str]:
+        """Return the sorted names of the node's keyspaces, or an empty list if they are unavailable."""
+        summaries = self.try_summarize_repairs(names_only=True)
+        return [] if summaries is None else sorted({summary.keyspace for summary in summaries.ranges})
+
+    def try_summarize_repairs(self, *, names_only: bool = False) -> Any:
         """Return the repair summary of each range, or None if the node cannot provide it."""
         try:
-            return self.call_repair("SummarizeRepairs")
+            return self.call_repair("SummarizeRepairs", names_only=names_only)
         except NodetoolError:
             return None
 

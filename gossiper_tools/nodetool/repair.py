@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 from xxhash import xxh3_64_intdigest
@@ -23,19 +23,24 @@ from gossiper_tools.nodetool.repair_report import (
     FINAL_STATES,
     SHORT_ID_LENGTH,
     TOKEN_MAX,
+    check_outcome,
+    format_repair_summary,
     get_state_name,
-    report_outcome,
+    repair_to_json,
 )
 from gossiper_tools.progress import ProgressDisplay, format_percent, open_display
 from peerkit.cli import seconds, split_commas
+from peerkit.logs import escape_unprintable
 from peerkit.text import format_count
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import RepairUpdate
     from gossiper_tools.nodetool.connection import NodeClient
 
-#: The default deadline for an entire repair. Cassandra's automatic repair uses the same timeout.
+#: The default deadline for the repair of a keyspace. Cassandra's automatic repair uses the same timeout.
 REPAIR_TIMEOUT_SECONDS_DEFAULT: Final = 3 * 3600.0
+#: The exit statuses from best to worst: differences, partial, rejected, failed, unreachable and interrupted.
+_STATUS_ORDER: Final = (3, 4, 2, 1, 5, 130)
 
 
 def parse_token(text: str) -> int:
@@ -234,6 +239,49 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     return datacenter
 
 
+def _show_result(options: Options, content: dict[str, Any], text: str) -> None:
+    try:
+        options.show(content, text)
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        raise OutputError(error, f"the repair had already finished: {content['outcome']}") from None
+
+
+def _repair_keyspaces(
+    keyspaces: list[str],
+    run: Callable[[str], RepairUpdate],
+    mode: str,
+    options: Options,
+    *,
+    exit_code: bool,
+    verbose: bool,
+) -> None:
+    """Repair the keyspaces in turn, and raise one error with all of their failures and the worst status."""
+    results: dict[str, dict[str, Any]] = {}
+    errors = dict.fromkeys(keyspaces, NodetoolError("not started"))
+    for name in keyspaces:
+        try:
+            update = run(name)
+            results[name] = repair_to_json(update, mode)
+            if not options.json:
+                summary = format_repair_summary(update, mode, verbose=verbose)
+                _show_result(options, results[name], f"Keyspace {escape_unprintable(name)}: {summary}\n")
+            check_outcome(update, options, exit_code=exit_code)
+            del errors[name]
+        except (NodetoolError, KeyboardInterrupt) as error:
+            errors[name] = error if isinstance(error, NodetoolError) else InterruptedCommandError("interrupted")
+            if isinstance(errors[name], UnreachableError | InterruptedCommandError | OutputError):
+                break  # The repair may still be running, and only closing the connection cancels it.
+    for name, failure in errors.items():
+        results.setdefault(name, {"mode": mode, "outcome": "failed", "keyspace": name, "message": failure.message})
+    options.show({"keyspaces": [results[name] for name in keyspaces]})
+    if errors:
+        status = max((failure.exit_status for failure in errors.values()), key=_STATUS_ORDER.index)
+        message = "; ".join(f"keyspace {name}: {failure.message}" for name, failure in errors.items())
+        raise NodetoolError(message, ExitStatus(status))
+
+
 @node_command(
     "nodetool repair",
     "nodetool repair --preview                # show what would be streamed",
@@ -295,7 +343,7 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     type=seconds,
     default=REPAIR_TIMEOUT_SECONDS_DEFAULT,
     metavar="SECONDS",
-    help=f"Cancel the repair after this time, including waits for other repairs.  "
+    help=f"Time limit for each keyspace, including waits for other repairs.  "
     f"[default: {REPAIR_TIMEOUT_SECONDS_DEFAULT:g}]",
 )
 @implied_flag("-os", "--optimise-streams")
@@ -326,17 +374,21 @@ def repair(
     part is selected, the summary states its share. Ctrl-C cancels the repair on all nodes, but rows that were already
     streamed are kept, so the next repair only handles the rest. The exit status is 4 if the repair was only partially
     successful. The summary lists what was skipped.
+
+    Without KEYSPACE, all keyspaces of the node are repaired in turn, and the exit status is the worst of theirs.
     """  # noqa: DOC501 - This docstring is the --help text.
     mode = select_mode(preview=preview, validate=validate, pull=pull, exit_code=exit_code)
     check_replica_options(primary_only=primary_only, hosts=hosts, datacenters=datacenters, local=local)
     token_ranges = build_token_ranges(start_token, end_token)
     if key is not None and (token_ranges or primary_only or not key):
         raise _build_usage_error("--key must not be empty, and cannot be combined with -st, -et or -pr")
-    with connect(options, keyspace=keyspace, must_be_unique=pull or primary_only) as node:
+    verbose = verbose or trace
+
+    def run(name: str) -> RepairUpdate:
         updates = node.start_repair(
             repair_timeout_seconds,
-            keyspace=keyspace,
-            token_ranges=token_ranges if key is None else _find_key_ranges(node, keyspace, key),
+            keyspace=name,
+            token_ranges=token_ranges if key is None else _find_key_ranges(node, name, key),
             primary_only=primary_only,
             peers=hosts,
             datacenters=(_fetch_local_datacenter(node),) if local else datacenters,
@@ -344,7 +396,14 @@ def repair(
             full=full,
             force=force,
             trace=trace,
-            further_keys=preview and (verbose or trace or options.json),
+            further_keys=preview and (verbose or options.json),
         )
-        update = follow_repair(node, updates, options, verbose=verbose or trace)
-    report_outcome(update, mode, options, exit_code=exit_code, verbose=verbose or trace)
+        return follow_repair(node, updates, options, verbose=verbose)
+
+    with connect(options, keyspace=keyspace, must_be_unique=pull or primary_only) as node:
+        if not keyspace and len(keyspaces := node.list_keyspaces()) > 1:
+            _repair_keyspaces(keyspaces, run, mode, options, exit_code=exit_code, verbose=verbose)
+            return
+        update = run(keyspace)  # A node with several keyspaces rejects an empty name, so none is skipped silently.
+    _show_result(options, repair_to_json(update, mode), format_repair_summary(update, mode, verbose=verbose))
+    check_outcome(update, options, exit_code=exit_code)

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, OutputError
+from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError
 from gossiper_tools.nodetool.options import Options
 from gossiper_tools.nodetool.render import (
     address_sort_key,
@@ -527,20 +527,12 @@ def _flow_to_json(flow: FlowPreview) -> dict[str, Any]:
     }
 
 
-def report_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_code: bool, verbose: bool) -> None:
-    """Print the outcome of a repair, and raise an error if the command should exit with a nonzero status.
+def check_outcome(update: RepairUpdate, options: Options, *, exit_code: bool) -> None:
+    """Raise an error if the outcome of a repair calls for a nonzero exit status.
 
     Raises:
-        BrokenPipeError: The output pipe was closed.
-        OutputError: The output cannot be written. The message includes the outcome of the repair.
-        NodetoolError: The repair did not complete, or ``exit_code`` is set and the replicas differ or were not compared.
+        NodetoolError: The repair did not complete, or ``exit_code`` is set and the replicas may differ.
     """
-    try:
-        options.show(repair_to_json(update, mode), format_repair_summary(update, mode, verbose=verbose))
-    except BrokenPipeError:
-        raise
-    except OSError as error:
-        raise OutputError(error, f"the repair had already finished: {get_state_name(update)}") from None
     message = to_single_line(update.message)
     if not options.json and any(fault.reason in update.message for fault in update.faults):
         message = f"{message.partition(': ')[0]}; the summary lists the faults"
