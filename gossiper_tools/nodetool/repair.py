@@ -336,7 +336,11 @@ def _repair_keyspaces(
 )
 @click.option("-v", "--verbose", is_flag=True, help="Show all steps, counters, faults and keys.")
 @click.option("-tr", "--trace", is_flag=True, help="Like -v, with the size and duration of every request.")
-@click.option("--exit-code", is_flag=True, help="Exit with 3 if replicas differ, or 4 if there is no other.")
+@click.option(
+    "--exit-code",
+    is_flag=True,
+    help="Exit with 3 if a preview or validation finds differences, or 4 if there is no other replica.",
+)
 @click.option(
     "--repair-timeout",
     "repair_timeout_seconds",

@@ -162,3 +162,4 @@ async def test_cancelled_repair_leaves_no_sessions() -> None:
     assert cancel_result.out.startswith(f"Cancelled {repair_id[:8]} (kv, at ")
     repair_result.assert_error(1, "cancelled")
     assert f"{repair_id[:8]}  kv        cancelled" in history.out
+    assert history.out.count(">=") == 2, "the rows that differed and those that were streamed are lower bounds"
