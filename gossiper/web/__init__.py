@@ -11,7 +11,7 @@ and those in the setting ``web_hosts``, to prevent DNS rebinding.
 
 =============  =====================================================================================================
 ``/``          the live status page, with the members, the failure detector, the leaders, their jobs and recent events
-``/live``      the page's data as server-sent events; each open connection occupies one thread
+``/live``      the page's data as server-sent events; each connection occupies one thread, so the 17th gets 503
 ``/gaps``      the page's heartbeat gaps as JSON, which ``kvstore cluster`` collects from its nodes
 ``/why``       the output of ``nodetool why`` for ``?endpoint=HOST:PORT``, which must be in the member's cluster view
 ``/metrics``   Prometheus metrics
@@ -41,6 +41,7 @@ from gossiper.member.gossiper import AsyncGossiper, Gossiper
 from gossiper.member.protocol.peer_views import collect_views
 from gossiper.member.protocol.reports import job_to_dict
 from gossiper.web.history import INTERNAL_PREFIX, EventHistory
+from peerkit import http
 from peerkit.http import SECURITY_HEADERS, RequestGuard, WebListener, respond, serve_metrics
 
 if TYPE_CHECKING:
@@ -105,9 +106,9 @@ class WebPage(RequestGuard):
         self._supervisor.add_observer(self._history)
         self._routes: dict[str, Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]]] = {
             "/": self._serve_page,
-            "/live": self._serve_events,
+            "/live": http.limit_requests(self._serve_events, http.LIVE_PAGES_MAX),
             "/gaps": self._serve_gaps,
-            "/why": self._serve_explanation,
+            "/why": http.limit_requests(self._serve_explanation, http.SLOW_REQUESTS_MAX),
             "/metrics": self._serve_metrics,
             "/healthz": self._serve_healthz,
             "/readyz": self._serve_readyz,

@@ -33,8 +33,10 @@ PATHS = ("/", "/live", "/gaps", "/why", "/metrics", "/healthz", "/readyz", "/unk
 #: Names that an attacker can control, including some that resemble an address or an accepted name.
 FOREIGN_HOSTS = (
     *("evil.example", "1.com", "163.com.", "0.0.0.0.io", "wpad", "127.0.0.1.evil.example", "localhost.evil.example"),
-    *("evil.example:80@127.0.0.1", "[evil.example]", "127.0.0.1,evil.example", "evilproxy.example", "evilshop.svc"),
+    *("127.0.0.1,evil.example", "evilproxy.example", "evilshop.svc"),
 )
+#: The listener rejects these as bad requests before the page sees them. Another server may pass them on.
+MALFORMED_HOSTS = ("evil.example:80@127.0.0.1", "[evil.example]")
 NAVIGATION = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"}
 
 
@@ -50,12 +52,15 @@ def get(address: str, path: str, **headers: str) -> tuple[int, str]:
 
 
 def assert_rejects_foreign_hosts(address: str, advice: str, paths: tuple[str, ...] = PATHS) -> None:
-    for host in FOREIGN_HOSTS:
+    for host in FOREIGN_HOSTS + MALFORMED_HOSTS:
         for path in paths:
             for headers in {}, NAVIGATION:
                 with closing(request(address, path, Host=host, **headers)) as response:
-                    assert response.status == 403, (host, path, headers)
-                    assert advice in response.read().decode()
+                    if host in MALFORMED_HOSTS and response.getheader("Server") == "waitress":
+                        assert response.status == 400, (host, path, headers)
+                    else:
+                        assert response.status == 403, (host, path, headers)
+                        assert advice in response.read().decode()
 
 
 def make_member(**settings: Any) -> Gossiper:
@@ -84,8 +89,8 @@ def test_page_rejects_host_names_that_it_was_not_given(
 
 
 def test_page_accepts_the_name_that_it_listens_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    server_type = peerkit_http._HttpServer
-    monkeypatch.setattr(peerkit_http, "_HttpServer", lambda _address, handler: server_type(("127.0.0.1", 0), handler))
+    create_server = socket.create_server
+    monkeypatch.setattr(socket, "create_server", lambda _address, **options: create_server(("127.0.0.1", 0), **options))
     with closing(WebListener(WebPage(make_member()), "one:0")) as listener:
         assert [get(listener.address, "/healthz", Host=host)[0] for host in ("one:7300", "two:7300")] == [200, 403]
 

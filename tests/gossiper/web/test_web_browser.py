@@ -172,3 +172,12 @@ def test_page_shows_no_exact_count_for_an_incomplete_repair(site: Site, state: s
         totals = site.page.locator("#running p").last
         expect(totals).to_have_text(re.compile(f"^{expected} differed .*, {expected} streamed", re.IGNORECASE))
         site.page.goto("about:blank")
+
+
+def test_page_beyond_the_limit_says_so_and_connects_later(site: Site) -> None:
+    page, address = site.page, site.page.url
+    page.route("**/live", lambda route: route.fulfill(status=503))
+    page.goto(address)
+    expect(page.locator("#from")).to_contain_text("too many open pages")
+    page.unroute("**/live")
+    expect(page.locator("#from")).to_contain_text("1 member", timeout=30_000)
