@@ -9,8 +9,6 @@ These rules hold:
 3. An attempt that lacks only stores that have crashed needs no retry, because their return requests a repair.
 4. The caller's ``wait_seconds`` is ignored. The wait for a turn has no deadline, and a repair that has its turns would
    block all others during a long wait for a lease.
-5. ``primary_only`` leaves the repair to the first store by name only if that replies. Otherwise every store is primary.
-   The next one alone would not do: it may not have noticed the crash yet, and a member of 0.3.0 never takes over.
 """
 
 from __future__ import annotations
@@ -129,9 +127,7 @@ class ReplicatorService(RepairService):
         self._check_started()
         if not self._gossiper.has_joined:  # It would complete the repair as the only replica.
             raise RepairRequestError(f"cannot repair, because {self._gossiper.not_ready_reason()}")
-        options = options or RepairOptions()
-        if options.primary_only and not await self._has_running_primary(keyspace):
-            options = replace(options, primary_only=False)
+        options = await self._resolve_options(keyspace, options)
         vanished: list[EndpointView] = []
         with self._get_status(keyspace).announce_repair():
             for repeat_count in range(_REPEATS_MAX + 1):
@@ -153,11 +149,6 @@ class ReplicatorService(RepairService):
                     successors = self._choose_peers(keyspace, RepairOptions(), vanished)
                     endpoints = tuple(view.endpoint for name, view in successors.items() if name in named)
                     options = replace(options, peers=endpoints)
-
-    async def _has_running_primary(self, keyspace: str) -> bool:
-        """Check rule 5 with a call, because the failure detector reports a crash only after some seconds."""
-        member, primary = self._get_status(keyspace).member, self.membership.ranges(keyspace)[0].primary
-        return member.is_alive(primary) and await is_receiving(member, keyspace, primary)
 
     def _choose_peers(
         self, keyspace: str, options: RepairOptions, vanished: Collection[EndpointView]
