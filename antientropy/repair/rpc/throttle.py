@@ -2,7 +2,7 @@
 
 Repair messages pass through :meth:`Throttle.acquire` before they are sent or before their rows are stored. The
 application's own writes are not throttled. Repair does not starve those writes, because it stores its rows in short
-transactions that yield to them (see :mod:`antientropy.stores.write_lock`).
+transactions that yield to them.
 """
 
 from __future__ import annotations
