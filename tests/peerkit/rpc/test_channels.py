@@ -129,6 +129,43 @@ async def test_replacing_a_channel_disturbs_neither_its_last_call_nor_its_succes
     await channels.close()
 
 
+async def connect(channel: grpc.aio.Channel, seconds: float) -> grpc.aio.Channel:
+    await asyncio.wait_for(channel.channel_ready(), seconds)
+    return channel
+
+
+async def wait_for_close(channel: grpc.aio.Channel) -> None:
+    async with asyncio.timeout(30):
+        while channel.get_state() is not grpc.ChannelConnectivity.SHUTDOWN:
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("cause", ["gone", "idle"])
+async def test_unused_channel_is_closed_but_never_during_a_call(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peerkit.rpc.channels._LOST_IDLE_SECONDS", 0.01)
+    if cause == "idle":
+        monkeypatch.setattr("peerkit.rpc.channels._IDLE_SECONDS", 0.01)
+    channels, servers = Channels(None), [new_server(calls_max=1) for _ in range(3)]
+    staying, busy, unused = [await listen(server, "127.0.0.1:0", None) for server in servers]
+    try:
+        for server in servers:
+            await server.start()
+        await channels.call(staying, connect, 10)
+        async with channels.stream(busy, connect, 10) as busy_channel:
+            unused_channel = await channels.call(unused, connect, 10)
+            if cause == "gone":
+                for server in servers[1:]:
+                    await server.stop(None)
+            await wait_for_close(unused_channel)
+            assert busy in channels.endpoints
+        await wait_for_close(busy_channel)
+        assert list(channels.endpoints) == ([staying] if cause == "gone" else [])
+    finally:
+        await channels.close()
+        for server in servers:
+            await server.stop(None)
+
+
 def test_threads_that_make_their_first_calls_together_share_one_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Closing the channel would not end the calls on a second connection."""
     pin = Mock(address="127.0.0.1:1", make_credentials=lambda: (None, []))
