@@ -26,6 +26,8 @@ TRACE_LOGGER_NAME: Final = "gossiper.trace"
 LOG_INTERVAL_SECONDS: Final = 60.0
 #: The maximum number of keys that a limiter tracks. Each uses about 300 bytes.
 LOG_KEYS_MAX: Final = 1_000
+#: The age, in intervals, at which a key makes way for a new one below that limit. Many keys name a peer that is gone.
+_KEY_INTERVALS: Final = 5
 
 
 def escape_unprintable(text: str) -> str:
@@ -123,11 +125,12 @@ class LogLimiter:
         if logged_at is not None and now - logged_at < self._interval_seconds:
             self._last_logged[key] = (logged_at, suppressed_count + 1)
             return None
-        if logged_at is None and len(self._last_logged) >= LOG_KEYS_MAX:
-            oldest_key = next(iter(self._last_logged))
-            if now - self._last_logged[oldest_key][0] < self._interval_seconds:
+        if logged_at is None and self._last_logged:
+            oldest_key, is_full = next(iter(self._last_logged)), len(self._last_logged) >= LOG_KEYS_MAX
+            if now - self._last_logged[oldest_key][0] >= self._interval_seconds * (1 if is_full else _KEY_INTERVALS):
+                del self._last_logged[oldest_key]
+            elif is_full:
                 return None
-            del self._last_logged[oldest_key]
         self._last_logged[key] = (now, 0)
         self._last_logged.move_to_end(key)
         return suppressed_count

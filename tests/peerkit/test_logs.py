@@ -43,6 +43,15 @@ def test_limiter_bounds_memory_and_output_for_many_distinct_keys(monkeypatch: py
     assert len(limiter._last_logged) == 10
 
 
+def test_limiter_does_not_grow_while_peers_come_and_go() -> None:
+    now = 0.0
+    limiter = LogLimiter(lambda: now)
+    for peer in range(100):
+        now += 60.0
+        assert [limiter.acquire(peer), limiter.acquire(peer)] == [0, None]
+    assert len(limiter._last_logged) <= 10
+
+
 def test_control_characters_in_log_arguments_are_escaped(caplog: pytest.LogCaptureFixture) -> None:
     hostile_text = "x\n2026-01-01 ERROR forged\r\x1b[2J\u202e"
     escaping_logger = get_logger("test.evil")
