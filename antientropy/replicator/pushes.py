@@ -220,6 +220,7 @@ class PushSender:
                 self._targets.pop(name).cancel()
             if name not in peers:
                 self._outbox.close_queue(name)
+                self._shared.stores_with_miss.discard(name)
         up_stores = [name for name, views in peers.items() if any(map(is_up, views))]
         for name, views in peers.items():
             if name not in self._targets:

@@ -22,7 +22,7 @@ from typing import Final
 from antientropy.core.repair_status import RepairStatus
 from antientropy.gossip import build_gossip_key, publish_changes
 from antientropy.replicator.replicas import Stores, has_stopped, is_up
-from gossiper import AsyncGossiper, EndpointView, EventsMissed, GossipError
+from gossiper import AsyncGossiper, EndpointForgotten, EndpointView, EventsMissed, GossipError
 
 #: The prefix of the gossiped status of a member that is coordinating a repair.
 _REPAIRING_MARK: Final = "repairing:"
@@ -62,7 +62,7 @@ class SharedStatus:
         self._repair_count = 0
         self._up_views: dict[str, EndpointView] = {}
         """The members that serve a store and are up, as of the last event, by endpoint."""
-        self._stores_with_miss: set[str] = set()
+        self.stores_with_miss: set[str] = set()
         """The stores that have missed this member's last push."""
         self._has_changed = asyncio.Event()
 
@@ -96,13 +96,13 @@ class SharedStatus:
 
     def record_push(self, store: str, *, is_missed: bool) -> None:
         """Record the outcome of a push, by rule 3."""
-        was_missed = store in self._stores_with_miss
+        was_missed = store in self.stores_with_miss
         if is_missed:
-            self._stores_with_miss.add(store)
+            self.stores_with_miss.add(store)
             self.record_possible_miss()
             self.request_repair(is_urgent=not was_missed)
         elif was_missed:
-            self._stores_with_miss.remove(store)
+            self.stores_with_miss.remove(store)
             if self.status.is_owed:
                 self.request_repair()
 
@@ -171,6 +171,8 @@ class SharedStatus:
                 self._up_views.clear()
                 self.load()
                 self.request_repair()
+            elif isinstance(event, EndpointForgotten):  # No event reports the end of a member that was never alive.
+                self._up_views.pop(event.endpoint, None)
             elif (view := getattr(event, "new", None)) and view.endpoint != self.member.endpoint:
                 self._merge_view(view)  # This comes first, so that an attempt that it brings settles no request.
                 self._track_member(view)
