@@ -27,12 +27,12 @@ class ReplayWindows:
     """The events that this node has accepted from each origin."""
 
     def __init__(self) -> None:
-        self._windows: dict[str, _Window] = {}
+        self.windows: dict[str, _Window] = {}
         """The window of each originating endpoint, least recent first."""
 
     def is_new(self, event: UserEvent) -> bool:
         """Return True if ``event`` has not been accepted, and is recent enough for that to be certain."""
-        window = self._windows.get(event.endpoint, _Window())
+        window = self.windows.get(event.endpoint, _Window())
         if event.generation != window.generation:
             return event.generation > window.generation
         age = window.latest_time - event.lamport_time
@@ -40,12 +40,12 @@ class ReplayWindows:
 
     def record(self, event: UserEvent) -> None:
         """Record a new event."""
-        generation, latest_time, bitmap = self._windows.pop(event.endpoint, _Window())
+        generation, latest_time, bitmap = self.windows.pop(event.endpoint, _Window())
         if event.generation > generation:
             latest_time, bitmap = event.lamport_time, 0
         if event.lamport_time > latest_time:
             latest_time, bitmap = event.lamport_time, bitmap << min(event.lamport_time - latest_time, REPLAY_WINDOW)
         bitmap = (bitmap | 1 << (latest_time - event.lamport_time)) & ((1 << REPLAY_WINDOW) - 1)
-        self._windows[event.endpoint] = _Window(event.generation, latest_time, bitmap)
-        if len(self._windows) > ORIGINS_MAX:
-            del self._windows[next(iter(self._windows))]
+        self.windows[event.endpoint] = _Window(event.generation, latest_time, bitmap)
+        if len(self.windows) > ORIGINS_MAX:
+            del self.windows[next(iter(self.windows))]

@@ -37,7 +37,7 @@ class UserEvents:
         """The highest Lamport time that this node has seen."""
         self._state = state
         self._rumours = rumours
-        self._replay_windows = ReplayWindows()
+        self.replays = ReplayWindows()
         self._held = deque[tuple[float, UserEvent]]()
         """The local events that wait for this node to join, with the monotonic times at which they expire."""
 
@@ -98,9 +98,9 @@ class UserEvents:
         if event.generation > generation_max:
             state.rejected["invalid_generation"] += 1
             return False
-        if event.endpoint == state.endpoint or not self._replay_windows.is_new(event):
+        if event.endpoint == state.endpoint or not self.replays.is_new(event):
             return False
-        self._replay_windows.record(event)
+        self.replays.record(event)
         return True
 
     def _spread(self, event: UserEvent, *, source: str = "", hops: int = 0) -> Notify[UserEvent]:
