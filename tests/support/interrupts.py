@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gc
 import signal
 import sys
@@ -36,7 +37,7 @@ class Interrupter:
     def handle_signal(self, _number: int, _frame: FrameType | None) -> None:
         if self._signals_left:
             self._signals_left -= 1
-            self._errors.append(self._random.choice(_ERROR_TYPES)())
+            self._errors.append(self._random.choice(_ERROR_TYPES)(errno.ETIMEDOUT, "time limit"))
             raise self._errors[-1]
 
     def forget_errors(self) -> None:
