@@ -1,4 +1,4 @@
-"""Tests that real processes exit after SIGTERM if their log is blocked, and that a slow reader loses nothing."""
+"""Tests that real processes exit after SIGTERM if their log is blocked, and that a late reader loses nothing."""
 
 from __future__ import annotations
 
@@ -6,10 +6,8 @@ import fcntl
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +31,7 @@ class Blocked(logging.Handler):
     def emit(self, record):
         threading.Event().wait()
 
+print("This line stays in the buffer until the exit.")
 logging.basicConfig(level=logging.INFO, handlers=[Blocked() if kind == "handler" else logging.StreamHandler()])
 
 async def log():
@@ -80,7 +79,10 @@ def terminate_when_ready(process: subprocess.Popen[bytes], directory: Path) -> i
 
 @pytest.mark.parametrize("kind", ["handler", "pipe"])
 def test_application_exits_with_its_own_status_and_exit_functions(kind: str, tmp_path: Path) -> None:
-    with open_full_pipe() as (_, pipe), run_python("-c", APPLICATION, kind, tmp_path, stderr=pipe) as process:
+    with (
+        open_full_pipe() as (_, pipe),
+        run_python("-c", APPLICATION, kind, tmp_path, stdout=pipe, stderr=pipe) as process,
+    ):
         assert terminate_when_ready(process, tmp_path) == 7
     assert (tmp_path / "exited").exists()
 
@@ -102,25 +104,14 @@ member.run_until_signal()
         assert terminate_when_ready(process, tmp_path) == 0
 
 
-def test_slow_reader_gets_all_records(tmp_path: Path) -> None:
-    def read_slowly() -> bytes:
-        log = b""
-        while data := os.read(reader, 4096):
-            log += data
-            time.sleep(1.2)  # The whole log takes longer than any single wait of the process.
-        return log
-
-    reader, writer = os.pipe()
-    fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 4096)
-    with ExitStack() as stack:
-        stack.callback(os.close, reader)
-        executor = stack.enter_context(ThreadPoolExecutor(1))
-        source = APPLICATION.replace("range(300)", "range(450)")
-        process = stack.enter_context(run_python("-c", source, "pipe", tmp_path, stderr=writer))
-        os.close(writer)
-        log = executor.submit(read_slowly)
-        assert terminate_when_ready(process, tmp_path) == 7
-        assert log.result().count(b"own thread") == 450
+def test_reader_that_starts_at_the_stop_gets_all_records(tmp_path: Path) -> None:
+    source = APPLICATION.replace("range(300)", "range(3000)")  # These do not fit into a pipe.
+    with run_python("-c", source, "pipe", tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        wait_until((tmp_path / "ready").exists, "the process has not started", WAIT_SECONDS_MAX)
+        process.terminate()
+        output, log = process.communicate(timeout=WAIT_SECONDS_MAX)
+    assert log.count(b"own thread") == 3000
+    assert b"in the buffer" in output
 
 
 def test_kvstore_starts_and_exits(tmp_path: Path) -> None:
