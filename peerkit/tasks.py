@@ -74,8 +74,8 @@ def log_loop_error(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) ->
     """Log an error of one of our own event loops. asyncio's default handler would not escape the text of peers."""
     # gRPC's poller delivers events to all event loops, including closed ones, and the resulting errors are harmless.
     if "PollerCompletionQueue" not in repr(context.get("handle")):
-        source = context.get("future") or context.get("handle")
-        get_logger("asyncio").error("%s: %s", context["message"], source, exc_info=context.get("exception"))
+        details = {key: value for key, value in context.items() if key not in {"message", "exception"}}
+        get_logger("asyncio").error("%s: %s", context["message"], details, exc_info=context.get("exception"))
 
 
 async def shield_quietly(future: asyncio.Future[T]) -> T:

@@ -39,8 +39,8 @@ if TYPE_CHECKING:
 
 #: The default deadline for the repair of a keyspace. Cassandra's automatic repair uses the same timeout.
 REPAIR_TIMEOUT_SECONDS_DEFAULT: Final = 3 * 3600.0
-#: The exit statuses from best to worst: differences, partial, rejected, failed, unreachable and interrupted.
-_STATUS_ORDER: Final = (3, 4, 2, 1, 5, 130)
+#: The exit statuses of a keyspace, from best to worst.
+_STATUS_ORDER: Final = ("DIFFERENCES", "PARTIAL_SUCCESS", "USAGE", "FAILED", "UNREACHABLE", "INTERRUPTED")
 
 
 def parse_token(text: str) -> int:
@@ -277,9 +277,9 @@ def _repair_keyspaces(
         results.setdefault(name, {"mode": mode, "outcome": "failed", "keyspace": name, "message": failure.message})
     options.show({"keyspaces": [results[name] for name in keyspaces]})
     if errors:
-        status = max((failure.exit_status for failure in errors.values()), key=_STATUS_ORDER.index)
+        statuses = [ExitStatus(failure.exit_status) for failure in errors.values()]
         message = "; ".join(f"keyspace {name}: {failure.message}" for name, failure in errors.items())
-        raise NodetoolError(message, ExitStatus(status))
+        raise NodetoolError(message, max(statuses, key=lambda status: _STATUS_ORDER.index(status.name)))
 
 
 @node_command(
