@@ -130,6 +130,12 @@ def test_store_that_drops_too_many_rows_is_detected(monkeypatch: pytest.MonkeyPa
     assert_detected("lost_row", store=True, seconds=STORE_SECONDS)
 
 
+@pytest.mark.slow
+def test_exception_that_is_only_logged_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MemoryRowStore, "purge", lambda *_: 1 / 0)
+    assert_detected("internal_error", store=True, seconds=STORE_SECONDS)
+
+
 def assert_gap_detected(*invariants: str) -> None:
     assert_detected(*invariants, seeds=SHARED_SESSION_SEEDS, store=True, seconds=STORE_SECONDS)
 
