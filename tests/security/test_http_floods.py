@@ -91,7 +91,7 @@ def port(member: Gossiper) -> Iterator[Port]:
         (build_request("/healthz", "A: b\r\n" * 99), 200),
         (build_request("/healthz", "A: b\r\n" * 100), 400),
         (build_request("/healthz", "Content-Length: 17000\r\n"), 413),
-        (build_request("/healthz", "Transfer-Encoding: chunked\r\n") + b"1\r\nx\r\n" * 3_000, 413),
+        (build_request("/healthz", "Transfer-Encoding: chunked\r\n"), 400),
         (b"<script>\r\n\r\n", 400),
     ],
     ids=lambda value: len(value) if isinstance(value, bytes) else value,
