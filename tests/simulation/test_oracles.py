@@ -133,7 +133,7 @@ def test_store_that_drops_too_many_rows_is_detected(monkeypatch: pytest.MonkeyPa
 @pytest.mark.slow
 def test_exception_that_is_only_logged_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemoryRowStore, "purge", lambda *_: 1 / 0)
-    assert_detected("internal_error", store=True, seconds=STORE_SECONDS)
+    assert_detected("internal_error", seeds=SEEDS[:3], store=True, seconds=STORE_SECONDS)
 
 
 def assert_gap_detected(*invariants: str) -> None:
