@@ -50,12 +50,12 @@ class DaemonPool(Executor):
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> Future[T]:
         """Start ``function``, and return the future of its result."""
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
         try:
             self._idle_threads.get_nowait()
         except Empty:
             threading.Thread(target=self._work, name=self._thread_name, daemon=True).start()
-        future: Future[T] = Future()
-        future.set_running_or_notify_cancel()
         self._jobs.put((future, partial(function, *args, **options)))
         return future
 

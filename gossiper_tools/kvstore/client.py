@@ -21,7 +21,7 @@ from gossiper_tools.kvstore.errors import REASON_KEY, KvStoreError, Reason, Unre
 from gossiper_tools.kvstore.limits import KEYS_PER_REQUEST_MAX, REQUEST_BYTES_MAX
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
-from peerkit.rpc.blocking_channel import close_stream, open_blocking_channel
+from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.rpc.channels import CHANNEL_OPTIONS, Channels, is_cancelling, merge_options
 from peerkit.rpc.failures import Cause, classify_failure, describe_connection_error
 from peerkit.tls.credentials import Tls
@@ -329,7 +329,7 @@ class KeyValueClient:
                 for reply in call:
                     yield from operation.parse(reply)
         finally:
-            close_stream(call)
+            call.close()
 
     def _describe(self) -> pb.DescribeNodeResponse:
         """Fetch the node's row count and its view of the cluster, for the local cluster and the demo."""

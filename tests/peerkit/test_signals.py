@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -19,6 +19,8 @@ from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.signals import call_with_lock
 from peerkit.tls import certificates
 from peerkit.tls.certificates import CertificateTls
+
+ADDRESS = "127.0.0.1:0"
 
 
 def test_lock_is_released_wherever_the_signal_arrives() -> None:
@@ -64,22 +66,33 @@ def test_files_are_read_again_after_a_time_limit_has_interrupted_the_read(ca: Au
 
 
 @pytest.mark.slow
-def test_channel_serves_other_threads_after_interrupted_calls(tmp_path: Path) -> None:
-    ca = Authority(tmp_path)
-    handlers: Any = {"Echo": grpc.unary_unary_rpc_method_handler(lambda request, _: request)}
-    with ThreadPoolExecutor(2) as pool:
+@pytest.mark.parametrize("has_tls", [True, False])
+def test_channel_serves_other_threads_and_closes_after_interrupted_calls(has_tls: bool, tmp_path: Path) -> None:
+    ca, peers = Authority(tmp_path), set()
+
+    def echo(request: bytes, context: Any) -> bytes:
+        peers.add(context.peer())
+        return request
+
+    handlers: Any = {
+        "Echo": grpc.unary_unary_rpc_method_handler(echo),
+        "Repeat": grpc.unary_stream_rpc_method_handler(lambda request, _: iter([request] * 2)),
+    }
+    with ThreadPoolExecutor(2) as pool, ExitStack() as stack:
         server = grpc.server(pool, [grpc.method_handlers_generic_handler("test", handlers)])
-        port = server.add_secure_port("127.0.0.1:0", CertificateTls(ca.issue("node")).server_credentials())
+        credentials = CertificateTls(ca.issue("node")).server_credentials()
+        port = server.add_secure_port(ADDRESS, credentials) if has_tls else server.add_insecure_port(ADDRESS)
         server.start()
-        tls = CertificateTls(ca.issue("client", "client"))
+        stack.callback(lambda: server.stop(None).wait())
+        tls = CertificateTls(ca.issue("client", "client")) if has_tls else None
+        channel: Any = open_blocking_channel(f"127.0.0.1:{port}", tls, [])
+        calls = (
+            lambda: [channel.unary_unary("/test/Echo")(b"x", timeout=20)] * 2,
+            lambda: list(channel.unary_stream("/test/Repeat")(b"x", timeout=20)),
+        )
         with send_signals() as interrupter:
-            for _ in range(scale_for_soak(20)):
-                channel = open_blocking_channel(f"127.0.0.1:{port}", tls, [])
-                method: Any = channel.unary_unary("/test/Echo")
-                call = partial(method, b"echo", timeout=20)
-                for _ in range(20):
-                    interrupter.interrupt(call, within_seconds=0.0005, signals_max=1)
-                    interrupter.forget_errors()  # gRPC holds a global lock in a generator.
-                    assert call_in_thread(call) == b"echo"
-                call_in_thread(channel.close)
-        server.stop(None).wait()
+            for call in calls * scale_for_soak(500):
+                interrupter.interrupt(call, within_seconds=0.001)
+                assert call_in_thread(call) == [b"x"] * 2
+        call_in_thread(channel.close)
+    assert len(peers) == 1
