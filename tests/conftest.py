@@ -37,6 +37,7 @@ from page_runner import OpenPage, PageRunner
 from gossiper.testing.plugin import blocking_cluster, memory_cluster, run_virtual, virtual_clock, virtual_runner  # noqa: F401
 from gossiper_tools.kvstore.devcluster.children import wait_until
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster
+from peerkit.cli import _QueuedHandler
 from peerkit.tls.secret import open_user_file
 
 # Deadlines are disabled so that a slow machine does not fail tests. Every run uses the same examples, so that a failure
@@ -177,7 +178,7 @@ def remove_stale_log_handlers() -> Iterator[None]:
     """Remove log handlers installed by in-process commands, because they write to the test's closed stderr."""
     yield
     for handler in logging.root.handlers[:]:
-        if type(handler) is logging.StreamHandler:
+        if type(handler) in {logging.StreamHandler, _QueuedHandler}:
             logging.root.removeHandler(handler)
 
 
