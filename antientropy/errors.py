@@ -43,6 +43,10 @@ class StoreClosedError(StoreError):
     """The store or the snapshot has been closed."""
 
 
+class ScanError(StoreError):
+    """The application's ``scan`` has raised an exception, or has returned an invalid row."""
+
+
 class RowRejectedError(StoreError):
     """A row is invalid, for example because its key, value or version exceeds a limit."""
 
@@ -57,6 +61,10 @@ class RepairRequestError(RepairError):
 
 class UnknownKeyspaceError(RepairRequestError):
     """This node has no store for the requested keyspace."""
+
+
+class PlacementError(RepairError):
+    """The application's ``placement`` has raised an exception, or has returned something invalid."""
 
 
 class RepairRunningError(RepairError):

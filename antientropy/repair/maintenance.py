@@ -177,6 +177,8 @@ class Maintenance:
         Raises:
             StoreError: The store failed. Tombstones removed before the failure stay removed.
         """
+        if self._membership.allows_stray_rows:  # The store may have watermarks from an earlier, fixed membership.
+            return 0
         await self._reconcile_watermarks(keyspace)
         removed_count, batch_size = 0, PURGE_ROWS_PER_SLICE_MAX
         while batch_size >= PURGE_ROWS_PER_SLICE_MAX and not self._is_repairing(keyspace):

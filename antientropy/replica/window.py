@@ -29,11 +29,11 @@ class RowWindow:
 
     Args:
         apply: A function that stores rows, and returns the number of those that changed the store.
-        is_scanned: Whether the store is an application's own.
+        rows_max: The number of rows at which a window ends. With 0, each chunk is stored immediately.
     """
 
-    def __init__(self, apply: Callable[[RowBatch], Awaitable[int]], *, is_scanned: bool) -> None:
-        self._apply, self._is_scanned = apply, is_scanned
+    def __init__(self, apply: Callable[[RowBatch], Awaitable[int]], rows_max: int) -> None:
+        self._apply, self._rows_max = apply, rows_max
         self._clock = asyncio.get_running_loop().time
         self._chunks: list[RowBatch] = []
         self._free_rows = self._free_bytes = self._ends_at = 0.0  # The first chunk ends the first window.
@@ -45,7 +45,7 @@ class RowWindow:
         self._chunks.append(chunk)
         self._free_rows -= len(chunk)
         self._free_bytes -= chunk.row_bytes
-        if not self._is_scanned or self._free_rows <= 0 or self._free_bytes <= 0 or self._clock() >= self._ends_at:
+        if self._free_rows <= 0 or self._free_bytes <= 0 or self._clock() >= self._ends_at:
             await self.flush()
 
     async def flush(self) -> None:
@@ -56,5 +56,5 @@ class RowWindow:
         # Rows that the store already has, as in a repeated stream, do not show how fast it is.
         changed_count = await self._apply(rows)
         rows_per_second = changed_count / max(self._clock() - started_at, 0.001)
-        self._free_rows = min(WINDOW_ROWS, rows_per_second * WINDOW_SECONDS)
+        self._free_rows = min(self._rows_max, rows_per_second * WINDOW_SECONDS)
         self._free_bytes, self._ends_at = WINDOW_BYTES, self._clock() + WINDOW_SECONDS

@@ -98,12 +98,15 @@ class ScanResponse(_message.Message):
     IS_FINISHED_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
+    IS_UNREADABLE_FIELD_NUMBER: _builtins.int
     rows_read: _builtins.int
     is_finished: _builtins.bool
     error: _builtins.str
     """The reason why a finished scan has failed, or empty."""
     waits_for: _builtins.str
     """The coordinator of the repair whose turn this scan is waiting for, or empty."""
+    is_unreadable: _builtins.bool
+    """Whether the application's own scan has caused the error. 0.3.0 does not set this."""
     def __init__(
         self,
         *,
@@ -111,12 +114,15 @@ class ScanResponse(_message.Message):
         is_finished: _builtins.bool = ...,
         error: _builtins.str = ...,
         waits_for: _builtins.str = ...,
+        is_unreadable: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_is_unreadable", b"_is_unreadable", "is_unreadable", b"is_unreadable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "is_finished", b"is_finished", "rows_read", b"rows_read", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_unreadable", b"_is_unreadable", "error", b"error", "is_finished", b"is_finished", "is_unreadable", b"is_unreadable", "rows_read", b"rows_read", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__is_unreadable: _TypeAlias = _typing.Literal["is_unreadable"]  # noqa: Y015
+    _WhichOneofArgType__is_unreadable: _TypeAlias = _typing.Literal["_is_unreadable", b"_is_unreadable"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_unreadable) -> _WhichOneofReturnType__is_unreadable | None: ...
 
 Global___ScanResponse: _TypeAlias = ScanResponse  # noqa: Y015
 

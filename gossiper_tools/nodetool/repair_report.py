@@ -505,7 +505,7 @@ def _try_decode(key: bytes) -> str | None:
 def repair_to_json(update: RepairUpdate, mode: str) -> dict[str, Any]:
     """Return the JSON output for a finished repair."""
     content = message_to_dict(update)
-    for name in ("rows_to_move", "trace", "state"):
+    for name in ("rows_to_move", "trace", "state", "kind"):
         del content[name]
     outcome, previews = get_outcome(update), [_flow_to_json(flow) for flow in update.previews]
     return {

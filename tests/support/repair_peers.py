@@ -21,7 +21,7 @@ from antientropy.core.merkle import Root
 from antientropy.core.rows import Row
 from antientropy.core.sync_plan import Difference
 from antientropy.core.tokens import ALL_TOKENS, TokenRange, TokenSet
-from antientropy.repair.membership import ReplicatedRange
+from antientropy.repair.membership import Membership, ReplicatedRange
 from antientropy.repair.models import RepairStatistics
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.participant.sessions import new_session_id
@@ -76,11 +76,11 @@ class MessageFault:
         return Fault(self.kind, self.seconds) if self.times >= 0 else None
 
 
-@dataclass
-class Ring:
+@dataclass(slots=True)
+class Ring(Membership):
     """One node's view of which replicas hold each range."""
 
-    local_endpoint: str
+    local_endpoint: str = field()  # Without this, the inherited property would be the default.
     ring: list[ReplicatedRange]
     dead: set[str] = field(default_factory=set)
 

@@ -26,7 +26,7 @@ from antientropy import (
 )
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.repair.coordinator.coordinator import RepairedCallback
-from antientropy.repair.membership import ReplicatedRange, SelectedRange, select_ranges
+from antientropy.repair.membership import Membership, ReplicatedRange, SelectedRange, select_ranges
 from antientropy.repair.rpc.memory import MemoryPeerTransport, serve
 from peerkit.rpc.fake_network import MemoryNetwork
 
@@ -62,12 +62,12 @@ def find_range(parts: Sequence[ReplicatedRange], token: int) -> ReplicatedRange:
     return parts[bisect_left(parts, token, key=lambda part: part.token_range.last)]
 
 
-@dataclass
-class View:
+@dataclass(slots=True)
+class View(Membership):
     """One node's membership."""
 
-    local_endpoint: str
-    is_alive: Callable[[str], bool]
+    local_endpoint: str = field()  # Without this, the inherited property would be the default.
+    is_running: Callable[[str], bool]
     local_ranges: list[ReplicatedRange] = field(default_factory=list)
 
     def adopt(self, parts: Iterable[ReplicatedRange]) -> None:
@@ -75,6 +75,9 @@ class View:
 
     def ranges(self, keyspace: str) -> list[ReplicatedRange]:
         return self.local_ranges
+
+    def is_alive(self, endpoint: str) -> bool:
+        return self.is_running(endpoint)
 
     def datacenter(self, endpoint: str) -> str:
         return ""

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import grpc
 
-from antientropy.errors import PeerMessageError, StoreClosedError, StoreError, StoreFullError
+from antientropy.errors import PeerMessageError, PlacementError, StoreClosedError, StoreError, StoreFullError
 from antientropy.repair.participant.sessions import make_session_lost_error, make_shutdown_error
 from antientropy.repair.rpc.transport import CallError
 from peerkit.logs import LogLimiter, get_logger
@@ -44,7 +44,7 @@ class ErrorTranslator:
             raise self._log_rejection(caller, make_session_lost_error()) from error
         except StoreFullError as error:
             raise self._log_rejection(caller, CallError(grpc.StatusCode.RESOURCE_EXHAUSTED, str(error))) from error
-        except StoreError as error:
+        except (StoreError, PlacementError) as error:
             raise self._log_rejection(caller, CallError(grpc.StatusCode.FAILED_PRECONDITION, str(error))) from error
 
     def _log_rejection(self, caller: str, error: CallError) -> CallError:

@@ -160,9 +160,9 @@ class Validator:
     def _check_ring(self, keyspace: str, tokens: TokenSet, coordinator: str) -> None:
         """Reject the request unless both this node and ``coordinator`` hold ``tokens``."""
         registry = self._registry
-        if not registry.holds_ranges(keyspace, tokens.ranges):
+        if not registry.membership.accepts_session(keyspace, tokens.ranges):
             detail = f"{registry.membership.local_endpoint} does not hold these tokens of {keyspace}"
-        elif not registry.holds_ranges(keyspace, tokens.ranges, coordinator):
+        elif not registry.membership.accepts_session(keyspace, tokens.ranges, coordinator):
             detail = f"{registry.membership.local_endpoint} does not know {coordinator} as a replica of these tokens"
         else:
             return

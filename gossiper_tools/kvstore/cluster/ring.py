@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 
 from antientropy.core.tokens import Buckets
 from antientropy.errors import PeerMessageError, StoreCorruptError, StoreFullError
-from antientropy.repair.membership import ReplicatedRange
+from antientropy.repair.membership import Membership, ReplicatedRange
 from antientropy.replica.indexed import in_thread
 from antientropy.stores.base import RowStore
 from antientropy.stores.enforcement import CLOSED_BUCKETS_KEY
@@ -74,7 +74,7 @@ def _find_writable(member: Member) -> Buckets:
     return _IS_WRITABLE[np.frombuffer(member.partitions, np.uint8)]
 
 
-class Ring:
+class Ring(Membership):
     """The durable roster of one member, and the ``Membership`` for repair that follows from it.
 
     Change it from the event loop only. ``roster`` is immutable and may be read from any thread.

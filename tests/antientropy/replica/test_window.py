@@ -32,7 +32,7 @@ def list_window_sizes(
         return len(rows) if are_new else 0
 
     async def transfer() -> None:
-        rows = window.RowWindow(apply, is_scanned=is_scanned)
+        rows = window.RowWindow(apply, window.WINDOW_ROWS if is_scanned else 0)
         for chunk in chunks:
             await asyncio.sleep(pause_seconds)
             await rows.add(chunk)

@@ -17,8 +17,9 @@ from antientropy.core.repair_status import DISTANCE_SECONDS_MIN, Attempt, Repair
 from antientropy.errors import RepairRequestError, StoreError
 from antientropy.gossip import build_gossip_key
 from antientropy.repair.models import RepairStatistics
+from antientropy.repair.node import finish_repair
 from antientropy.replicator.status import SharedStatus
-from antientropy.replicator.triggers import RepairTriggers, finish_repair
+from antientropy.replicator.triggers import RepairTriggers
 from gossiper import AsyncGossiper, EndpointView, EventsMissed, Status
 from gossiper.core.model.messages import VersionedValue
 from gossiper.testing import run

@@ -13,7 +13,7 @@ from antientropy.core.rows import RowBatch
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.limits import CHUNK_BYTES_MAX
 from antientropy.stores import scanned
-from antientropy.stores.application import ApplicationStore, encode_row
+from antientropy.stores.application import ApplicationStore, StoreAdapter, encode_row
 
 
 class Table:
@@ -23,7 +23,7 @@ class Table:
         self.rows: dict[str, tuple[int, str]] = {}
         self.calls: list[list[str]] = []
         self.skipped = SkippedRows()
-        self.application = ApplicationStore("rows", self._scan, self._merge)
+        self.application = StoreAdapter("rows", ApplicationStore(self._scan, self._merge))
         self.copy = scanned.ScannedStore(self.application, lambda _: None)
 
     def _scan(self) -> list[tuple[str, int, str]]:
@@ -51,7 +51,7 @@ class Table:
 async def table(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Table]:
     # Mutation testing attributes a thread's lines to the test that started it, so each test needs its own thread.
     with ThreadPoolExecutor(1) as threads:
-        monkeypatch.setattr("antientropy.stores.application.application_threads", threads)
+        monkeypatch.setattr("antientropy.stores.threads.application_threads", threads)
         table = Table()
         await table.rescan()
         yield table

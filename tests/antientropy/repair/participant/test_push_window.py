@@ -29,7 +29,7 @@ class Receiver:
     def __init__(self, peers: PeerNetwork) -> None:
         self.node = peers.add_node()
         self.client = peers.make_client(self.node)
-        vars(self.node.replica).update(is_scanned=True, apply_rows=self._apply_rows)
+        vars(self.node.replica).update(window_rows_max=65_536, apply_rows=self._apply_rows)
         self.window_sizes: list[int] = []
         self.merge_seconds = 0.0
         self.is_rejecting = self.is_failing = False

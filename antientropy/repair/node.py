@@ -1,6 +1,6 @@
-"""The repair service of a node, which serves its stores to peers and coordinates repairs on request.
+"""The core of the repair service, which serves the stores of a node to peers and coordinates repairs on request.
 
-The service learns about the cluster only through a :class:`~antientropy.repair.membership.Membership`, which reports
+It learns about the cluster only through a :class:`~antientropy.repair.membership.Membership`, which reports
 the replicas of each range and whether they are alive.
 """
 
@@ -11,18 +11,16 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 # isort: split
 
 import asyncio
-import time
 import uuid
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
-from functools import cached_property
 from itertools import pairwise
 from random import Random
 from types import TracebackType
-from typing import Final
+from typing import Any, Final, Self
 
 import grpc.aio
 
@@ -36,6 +34,7 @@ from antientropy.errors import (
     RepairRequestError,
     RepairRunningError,
     ServiceStoppedError,
+    StoreError,
     UnknownKeyspaceError,
 )
 from antientropy.limits import HISTORY_REPAIRS_MAX
@@ -43,7 +42,7 @@ from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.coordinator import RepairCoordinator, RepairedCallback
 from antientropy.repair.history import RepairHistory, fetch_peer_histories, summarize_ranges
 from antientropy.repair.maintenance import Maintenance
-from antientropy.repair.membership import Membership, SelectedRange, is_covered, select_ranges
+from antientropy.repair.membership import Membership, SelectedRange, is_covered
 from antientropy.repair.metrics import RepairMetrics
 from antientropy.repair.models import (
     RangeSummary,
@@ -53,13 +52,13 @@ from antientropy.repair.models import (
     RepairStatistics,
     RepairUpdate,
     ReplicaDescription,
+    UpdateKind,
 )
 from antientropy.repair.participant.bulk_copy import StreamProgress
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.rpc.throttle import Throttle
 from antientropy.repair.rpc.transport import GrpcPeerTransport, PeerTransport, register
-from antientropy.replica.indexed import BaseReplica, Replica, in_thread
-from antientropy.stores.base import RowStore
+from antientropy.replica.indexed import BaseReplica, in_thread
 from peerkit.rpc.admission import require_tls
 from peerkit.rpc.channels import is_cancelling
 from peerkit.tasks import WorkerPool
@@ -80,111 +79,78 @@ _OVERLAP_POLL_SECONDS: Final = 0.1
 _PORT_CHECK_SECONDS: Final = 1.0
 
 
-class RepairService:
-    """Serves the stores of a node to its peers, and repairs them on request.
-
-    Call :meth:`register` before the gRPC server for peers starts. Call :meth:`start` and :meth:`stop` on the event loop
-    of that server, or use the service as an async context manager. The caller owns the stores and must close them after
-    the service has stopped.
+class RepairNode:
+    """The part of :class:`~antientropy.service.RepairService` that knows neither a server nor a gossiper.
 
     Args:
-        stores: The :class:`LmdbRowStore` or :class:`MemoryRowStore` of each keyspace.
-        membership: The replicas, as a :class:`FixedMembership`.
-        config: The settings. If None, the defaults are used.
-        transport: A replacement for the gRPC transport, for tests.
-        random: The source of randomness, for tests.
-        clock: A function that returns the current time in seconds since the epoch.
-        get_credentials: A function that returns the credentials of a gossiper whose port this service shares. By
-            default, they are loaded from ``config``.
-
-    Attributes:
+        create_replicas: A function that returns a new replica for each keyspace.
+        membership: The source of the ranges and of their replicas.
         config: The settings.
-        metrics: The counters of this service.
-
-    Raises:
-        ConfigError: The secret or the certificate cannot be loaded.
-
-    Example:
-        >>> import asyncio
-        >>> from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService
-        >>> from antientropy import listen, new_server
-        >>> async def main():
-        ...     tls = RepairConfig().credentials()
-        ...     servers = [new_server(calls_max=100, tls=tls) for _ in range(2)]
-        ...     a, b = [await listen(server, "127.0.0.1:0", tls) for server in servers]
-        ...     store_a, store_b = MemoryRowStore(), MemoryRowStore()
-        ...     store_a.put(b"order:1", b"shipped", version_min=1)
-        ...     service_a = RepairService({"orders": store_a}, FixedMembership(a, [b]))
-        ...     service_b = RepairService({"orders": store_b}, FixedMembership(b, [a]))
-        ...     for server, service in zip(servers, [service_a, service_b]):
-        ...         service.register(server)
-        ...         await server.start()
-        ...     async with service_a, service_b:
-        ...         updates = [update async for update in service_a.repair("orders")]
-        ...     for server in servers:
-        ...         await server.stop(None)
-        ...     print(updates[-1].message)
-        ...     print(store_b.get(b"order:1").value)
-        >>> asyncio.run(main())
-        Repair completed successfully: 1 row differed, 1 row copy moved
-        b'shipped'
+        transport: A replacement for the gRPC transport.
+        random: The source of jitter and IDs.
+        clock: A function that returns the current time in seconds since the epoch.
+        get_credentials: A function that returns the credentials, or None for plaintext.
     """
 
     def __init__(
         self,
-        stores: Mapping[str, RowStore | BaseReplica],
+        create_replicas: Callable[[], Mapping[str, BaseReplica]],
         membership: Membership,
-        config: RepairConfig | None = None,
+        config: RepairConfig,
         *,
-        transport: PeerTransport | None = None,
-        random: Random | None = None,
-        clock: Callable[[], float] = time.time,
-        get_credentials: Callable[[], Tls | None] | None = None,
+        transport: PeerTransport | None,
+        random: Random,
+        clock: Callable[[], float],
+        get_credentials: Callable[[], Tls | None],
     ) -> None:
-        self.config: Final = RepairConfig() if config is None else config
-        self._replicas = {
-            keyspace: store if isinstance(store, BaseReplica) else Replica(store) for keyspace, store in stores.items()
-        }
+        self.config: Final = config
         self.membership: Final = membership
-        self._get_credentials = get_credentials or self.config.credentials
-        self._checks_port = transport is None
-        self.transport: Final = GrpcPeerTransport(self.credentials) if transport is None else transport
-        self.random: Final = Random() if random is None else random  # noqa: S311 - used only for jitter and IDs
+        self.random: Final = random
         self.clock: Final = clock
+        self.metrics: Final = RepairMetrics()
+        self.scheduler: Any = None
+        """The ``RepairScheduler`` that was last created for this service, through which nodetool finds it."""
+        self._create_replicas, self._get_credentials = create_replicas, get_credentials
+        self._repairs: dict[str, RepairCoordinator] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._copy_tasks: set[asyncio.Task[None]] = set()
+        self._is_started = False
+        self._reset(transport)
+
+    def _reset(self, transport: PeerTransport | None) -> None:
+        """Create the parts that a stop uses up. None of them has a thread or a connection before the start."""
+        self._replicas = self._create_replicas()
+        self._checks_port = transport is None
+        self.transport = GrpcPeerTransport(self.credentials) if transport is None else transport
         # More threads would be no faster, and would compete with the application for the GIL while one of them holds a
         # store's write lock. Long-running work has its own thread, so that it does not delay responses to peers.
         self._executor = WorkerPool(1, "antientropy")
         self._maintenance_executor = ThreadPoolExecutor(1, "antientropy maintenance")
         self._history = RepairHistory(self.config.data_dir)
-        self.metrics: Final = RepairMetrics()
-        self.throttle: Final = Throttle(self.config.bytes_per_second, metrics=self.metrics)
-        self.peer_service: Final = PeerService(
+        self.throttle = Throttle(self.config.bytes_per_second, metrics=self.metrics)
+        self.peer_service = PeerService(
             self._replicas,
-            membership,
+            self.membership,
             self.config,
             transport=self.transport,
             executor=self._executor,
             random=self.random,
             throttle=self.throttle.acquire,
-            clock=clock,
+            clock=self.clock,
             get_repaired_ranges=self._history.ranges,
         )
         self._maintenance = Maintenance(
             self.peer_service.store_replicas,
             self.peer_service,
-            membership,
+            self.membership,
             self.config,
-            clock=clock,
+            clock=self.clock,
             executor=self._maintenance_executor,
             metrics=self.metrics,
             is_repairing=self._is_repairing,
         )
-        self._repairs: dict[str, RepairCoordinator] = {}
-        self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._copy_tasks: set[asyncio.Task[None]] = set()
-        self._is_started = False
 
-    @cached_property
+    @property
     def credentials(self) -> Tls | None:
         """The credentials of this service for :func:`new_server` and :func:`listen`, or None for plaintext."""
         return self._get_credentials()
@@ -226,13 +192,15 @@ class RepairService:
             task.cancel()
         await asyncio.gather(self._maintenance.stop(), *self._tasks.values(), *self._copy_tasks, return_exceptions=True)
         await self.peer_service.stop()
+        # The application closes its store next, so a merge or a drop must have returned.
+        await asyncio.gather(*(replica.stop(self.config.rpc_timeout_seconds) for replica in self._replicas.values()))
         await self.transport.close()
         for replica in self._replicas.values():
             await asyncio.to_thread(replica.close)
         for executor in (self._executor, self._maintenance_executor):
             await asyncio.to_thread(executor.shutdown)
 
-    async def __aenter__(self) -> RepairService:
+    async def __aenter__(self) -> Self:
         await self.start()
         return self
 
@@ -267,7 +235,8 @@ class RepairService:
             StoreError: The store cannot be read.
         """
         description = self._describe_placement(keyspace)
-        replica = self.peer_service.store_replicas[keyspace]
+        if (replica := self._get_replica(keyspace).with_row_store) is None:  # Only a repair reads any other store.
+            return description
         await in_thread(self._maintenance_executor, replica.open)
         root = await in_thread(self._executor, replica.root, ALL_TOKENS)
         tombstone_count, stored_bytes, tree_depth = await in_thread(
@@ -280,7 +249,7 @@ class RepairService:
     def _describe_placement(self, keyspace: str) -> ReplicaDescription:
         """Describe the replicas of a keyspace, as if the local one had no rows."""
         self._get_replica(keyspace)
-        ranges = self.membership.ranges(keyspace)
+        ranges = self.membership.list_known_ranges(keyspace)
         token_counts: Counter[str] = Counter()
         for local_range in ranges:
             token_count = local_range.token_range.last - local_range.token_range.first + 1
@@ -296,7 +265,7 @@ class RepairService:
             replicas=tuple(ratios),
             replication_factor=replica_counts.pop() if len(replica_counts) == 1 else 0,
             held_ratio=ratios.get(self.membership.local_endpoint, 0.0),
-            held_ratios=ratios if is_covered(TokenRange.full(), ranges) else {},
+            held_ratios={self.membership.local_endpoint: 0.0} | ratios if is_covered(TokenRange.full(), ranges) else {},
         )
 
     async def active_repairs(self) -> list[RepairInfo]:
@@ -378,12 +347,13 @@ class RepairService:
             UnknownKeyspaceError: The service has no store for this keyspace.
             RepairRequestError: The options are invalid, for example because this node holds none of the ranges that
                 they name, or they name a peer that is not a replica.
+            PlacementError: The placement of this node has raised an exception, or has returned something invalid.
             RepairRunningError: An overlapping repair on this node did not finish in time.
             ServiceStoppedError: The service has not been started, or was stopped during the repair.
             StoreError: The local store failed.
         """
         options = await self._resolve_options(keyspace, options)
-        ranges = select_ranges(keyspace, options, self.membership)
+        ranges = self.membership.select(keyspace, options)
         async with aclosing(self._follow(keyspace, options, ranges, wait_seconds=wait_seconds)) as updates:
             async for update in updates:
                 yield update
@@ -395,11 +365,24 @@ class RepairService:
         one alone may not have noticed the crash yet, or may run 0.3.0.
         """
         self._get_replica(keyspace)
-        options, ranges = options or RepairOptions(), self.membership.ranges(keyspace)
-        if options.primary_only and len(ranges) == 1 and ranges[0].primary != self.membership.local_endpoint:
+        options = _check_options(RepairOptions() if options is None else options)
+        self._check_started()
+        ranges = self.membership.list_known_ranges(keyspace) if options.primary_only else ()
+        if len(ranges) == 1 and ranges[0].primary != self.membership.local_endpoint:
             _, unreachable = await fetch_peer_histories(self.transport, self.membership, keyspace)
             return replace(options, primary_only=ranges[0].primary not in unreachable)
         return options
+
+    def hand_off(self, keyspace: str) -> AsyncGenerator[RepairUpdate, None]:
+        """Repair only the partitions in which this node has rows without owning them, as a scheduler does.
+
+        Args:
+            keyspace: The name of the keyspace.
+
+        Returns:
+            The progress updates. The last one has a final state.
+        """
+        return self._follow(keyspace, RepairOptions(), ())
 
     def synchronize(
         self, keyspace: str, ranges: Sequence[SelectedRange], on_synced: RepairedCallback
@@ -431,7 +414,8 @@ class RepairService:
             wait_seconds = limits.LEASE_WAIT_SECONDS
         repair_id = str(uuid.UUID(int=self.random.getrandbits(128), version=4))
         if obstacle := self._describe_overlap(keyspace, ranges):
-            yield RepairUpdate(repair_id, f"Waiting: {obstacle}", RepairState.PREPARING, 0.0, RepairStatistics())
+            message = f"Waiting: {obstacle}"
+            yield RepairUpdate(repair_id, message, RepairState.PREPARING, 0.0, RepairStatistics(), kind=UpdateKind.WAIT)
         repair = await self._create_repair(repair_id, keyspace, options, ranges, wait_seconds)
         repair.on_synced = on_synced
         if reports is not None:
@@ -559,8 +543,7 @@ class RepairService:
     def _describe_overlap(self, keyspace: str, ranges: Sequence[SelectedRange]) -> str:
         """Return a clause that names a running repair which overlaps ``ranges``, or an empty string."""
         for repair_id, repair in self._repairs.items():
-            # The repairs of a scanned replica wait for their turns instead.
-            if not repair.context.replica.is_scanned and _overlaps(repair, keyspace, ranges):
+            if not repair.context.replica.takes_turns and _overlaps(repair, keyspace, ranges):
                 parent_id = repair.context.options.parent_id
                 name = f"repair {repair_id} (part of {parent_id})" if parent_id else f"repair {repair_id}"
                 return f"{name} of keyspace {keyspace} is already running on this node"
@@ -599,6 +582,24 @@ class RepairService:
         return self.peer_service.is_leased(keyspace, TokenRange.full()) or any(
             repair.context.keyspace == keyspace for repair in self._repairs.values()
         )
+
+
+def _check_options(options: object) -> RepairOptions:
+    if not isinstance(options, RepairOptions):
+        raise TypeError(f"options must be a RepairOptions or None, got {options!r:.100}")
+    return options
+
+
+async def finish_repair(
+    updates: AsyncGenerator[RepairUpdate, None], report_progress: Callable[[RepairUpdate], None] = lambda _: None
+) -> RepairUpdate:
+    """Run a repair to its end, and return the last update."""
+    async with aclosing(updates):
+        with suppress(StoreError):  # The last update has reported it.
+            async for update in updates:
+                result = update
+                report_progress(update)
+    return result
 
 
 async def _check_local_port(tls: Tls, endpoint: str) -> None:

@@ -1,0 +1,26 @@
+"""The threads for work that may block for as long as a store does."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from peerkit.tasks import DaemonPool
+
+Result = TypeVar("Result")
+
+#: The threads that run the application's functions. One that hangs must not keep its process from exiting.
+application_threads: Final = DaemonPool("antientropy application")
+
+
+async def run_blocking(function: Callable[..., Result], *arguments: object) -> Result:
+    """Return the result of ``function``, which may block for as long as the application's store does."""
+
+    def call() -> Result:
+        try:
+            return function(*arguments)
+        except (StopIteration, SystemExit) as error:  # The first cannot be awaited, and the second would end the loop.
+            raise RuntimeError(repr(error)) from error
+
+    return await asyncio.get_running_loop().run_in_executor(application_threads, call)
