@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import queue
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NoReturn, Self, TypeVar
 
 import grpc
@@ -35,6 +35,9 @@ RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 #: The maximum number of queued updates. A full queue slows down a node that reports faster than the terminal draws.
 _QUEUED_UPDATES_MAX: Final = 1024
 _RING_SERVICE: Final = "partitions"
+#: The services that only a node with gossip can have.
+_GOSSIP_SERVICES: Final = ("gossip", "gossip operations", "shared maps", _RING_SERVICE)
+_REPAIR_COMMANDS: Final = "repair, repair_admin, replicas, getstreamthroughput, setstreamthroughput"
 
 _UpdateT = TypeVar("_UpdateT")
 
@@ -233,15 +236,25 @@ class NodeClient:
             pass
         return True
 
-    def _has_gossip_service(self) -> bool:
-        """Return False if the port lacks the gossip admin service, which means that it is not a gossip port."""
+    def _is_implemented(self, method: Callable[..., object], request: object) -> bool:
+        """Return False if the node replies that it lacks ``method``. Any other failure counts as True."""
         try:
-            self.query("GetNodeInfo")
-        except UnsupportedServiceError:
-            return False
-        except NodetoolError:
-            pass
+            method(request, timeout=self.timeout_seconds)
+        except grpc.RpcError as error:
+            return not (isinstance(error, grpc.Call) and error.code() is grpc.StatusCode.UNIMPLEMENTED)
         return True
+
+    def _describe_unsupported(self, service: str) -> str:
+        """Explain why the node lacks ``service``, by checking which admin services its port has."""
+        message = f"the node at {self.address} does not support {service}"
+        if self._is_implemented(self._gossip.GetNodeInfo, gossip_pb2.GetNodeInfoRequest()):
+            return f"{message}, because it is not a node of a sharded cluster" if service == _RING_SERVICE else message
+        if not self._is_implemented(self._repair.GetThrottle, repair_pb2.GetThrottleRequest()):
+            return f"{message}; specify its gossip port with -p"
+        if service not in _GOSSIP_SERVICES:
+            return message
+        advice = f"only these commands work: {_REPAIR_COMMANDS}" if self._cluster is None else "omit --cluster"
+        return f"the node at {self.address} runs a repair service without gossip; {advice}"
 
     def raise_repair_error(self, error: Exception) -> NoReturn:
         """Translate a gRPC error from a repair stream into a NodetoolError. Re-raise any other error unchanged.
@@ -268,18 +281,15 @@ class NodeClient:
             code, details = error.code(), to_single_line(error.details() or details)
         node = self.address
         if code is grpc.StatusCode.UNIMPLEMENTED:
-            is_wrong_port = service == "gossip" or (
-                service in {"repair", _RING_SERVICE} and not self._has_gossip_service()
-            )
-            hint = ", because it is not a node of a sharded cluster" if service == _RING_SERVICE else ""
-            hint = "; specify its gossip port with -p" if is_wrong_port else hint
-            raise UnsupportedServiceError(f"the node at {node} does not support {service}{hint}") from None
+            raise UnsupportedServiceError(self._describe_unsupported(service)) from None
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             message = f"no response from {node} within {self.timeout_seconds:g} s (see --timeout)"
             raise UnreachableError(message) from None
         failure = classify_failure(code, details)
         if failure.is_unsent:
-            raise UnreachableError(f"cannot reach {node}: {describe_connection_error(details)}") from None
+            raise UnreachableError(
+                f"cannot reach {node}: {describe_connection_error(details)}", is_unsent=True
+            ) from None
         if failure.cause in {Cause.CLOSED, Cause.INTERRUPTED}:
             raise UnreachableError(f"lost the connection to the node at {node}: {details}") from None
         if code is grpc.StatusCode.UNAVAILABLE or (

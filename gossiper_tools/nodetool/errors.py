@@ -40,10 +40,14 @@ class OutputError(NodetoolError):
 
 
 class UnreachableError(NodetoolError):
-    """The node cannot be reached, does not respond in time, or is not ready."""
+    """The node cannot be reached, does not respond in time, or is not ready.
 
-    def __init__(self, message: str) -> None:
+    ``is_unsent`` is True if there was no connection, so that the node did not receive the request.
+    """
+
+    def __init__(self, message: str, *, is_unsent: bool = False) -> None:
         super().__init__(message, ExitStatus.UNREACHABLE)
+        self.is_unsent = is_unsent
 
 
 class WrongClusterError(NodetoolError):

@@ -124,9 +124,9 @@ def connect(options: Options, *, keyspace: str | None = None, must_be_unique: bo
         try:
             yield node
         except UnreachableError as error:
-            if host or port or not error.message.startswith("cannot reach"):
+            if host or port or not error.is_unsent:
                 raise
-            hint = "for a member that has only a cluster name, use --cluster NAME"
+            hint = "specify the port with -p, or use --cluster NAME for a member that has only a cluster name"
             raise UnreachableError(f"{error.message} ({hint})") from None
 
 
@@ -185,7 +185,7 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             "--port",
             type=_parse_port,
             metavar="PORT",
-            help=f"Gossip port.  [default: {PORT_DEFAULT}]",
+            help=f"Gossip or repair port.  [default: {PORT_DEFAULT}]",
             **common_kwargs,
         ),
         click.option(

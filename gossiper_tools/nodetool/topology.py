@@ -104,7 +104,8 @@ def _show_progress(options: Options, timeout_seconds: float, continuation: str) 
         except UnreachableError as error:
             raise UnreachableError(
                 f"{error.message}{progress.summary}; check 'nodetool status' on another node: if this node is still "
-                "listed, its handoff resumes when it restarts"
+                "listed, its handoff resumes when it restarts",
+                is_unsent=error.is_unsent,
             ) from None
         except BrokenPipeError:
             raise
