@@ -9,6 +9,7 @@ import numpy as np
 from xxhash import xxh3_64_digest
 
 from antientropy.core import hashing
+from antientropy.core.arguments import check_type
 from antientropy.core.merkle import FAN_OUT, HashTree, Level, choose_depth
 from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import LEVEL_BITS, TokenRange, ranges_for_nodes, slice_tokens
@@ -42,7 +43,7 @@ class MerkleTree(Generic[Key]):
     def __init__(self, pairs: Mapping[Key, str | bytes] | Iterable[tuple[Key, str | bytes]]) -> None:
         keys: dict[bytes, Key] = {}
         digests = []
-        items = pairs.items() if isinstance(pairs, Mapping) else pairs
+        items = pairs.items() if isinstance(pairs, Mapping) else check_type("pairs", pairs, Iterable)
         for pair in items:
             key, value = _encode_pair(pair)
             if key in keys:
@@ -69,6 +70,7 @@ class MerkleTree(Generic[Key]):
         Returns:
             Ascending, disjoint ranges that contain every key that only one tree has, or whose values differ.
         """
+        check_type("other", other, MerkleTree)
         level = min(self._tree.depth, other._tree.depth)
         nodes = np.flatnonzero(self._tree.node_hashes(level) != other._tree.node_hashes(level))
         return ranges_for_nodes(LEVEL_BITS * level, nodes)
@@ -88,7 +90,7 @@ class MerkleTree(Generic[Key]):
         if not self._has_keys:
             raise ValueError("a deserialized tree has no keys; call keys_in() on the tree that was built from pairs")
         keys: list[Key] = []
-        for part in ranges:
+        for part in check_type("ranges", ranges, tuple[TokenRange, ...]):
             keys.extend(self._keys[slice_tokens(self._tokens, part)])
         return keys
 
@@ -117,6 +119,7 @@ class MerkleTree(Generic[Key]):
         Raises:
             ValueError: The data is damaged or inconsistent, or was written with other hash functions.
         """
+        check_type("data", data, bytes | bytearray | memoryview)
         body, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
         if body[: len(_HEADER)] != _HEADER:
             raise ValueError(f"invalid tree: expected the header {_HEADER!r}, got {body[: len(_HEADER)]!r}")
@@ -138,4 +141,4 @@ def _encode_pair(pair: object) -> list[bytes]:
     match pair:  # Unpacking would accept a string of two characters as a pair.
         case (str() | bytes() as key, str() | bytes() as value):
             return [part.encode() if isinstance(part, str) else part for part in (key, value)]
-    raise TypeError(f"expected a (key, value) pair of str or bytes, got {pair!r:.80}")
+    raise TypeError(f"each item of pairs must be a (key, value) pair of str or bytes, got {pair!r:.80}")

@@ -17,6 +17,8 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
+from antientropy.core.arguments import check_type
+
 #: The version of these hash functions and of the tree node format. Replicas with different versions reject each other.
 HASH_VERSION: Final = 2
 DIGEST_BYTES: Final = 16
@@ -57,8 +59,15 @@ def token_of(key: bytes) -> int:
 
     Returns:
         The XXH3 64-bit hash of the key, from 0 to 2**64 - 1.
+
+    Raises:
+        TypeError: The key is not bytes.
     """
-    return xxhash.xxh3_64_intdigest(key)
+    try:
+        return xxhash.xxh3_64_intdigest(key)
+    except TypeError:
+        check_type("key", key, bytes)
+        raise
 
 
 def row_digest(key: bytes, version: int, deleted: bool, value: bytes) -> bytes:

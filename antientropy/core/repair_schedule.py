@@ -13,8 +13,9 @@ import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, get_type_hints
 
+from antientropy.core.arguments import check_type
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import ConfigError
 
@@ -110,6 +111,13 @@ class SchedulerSettings:
 
     def __post_init__(self) -> None:
         problems = []
+        for name, expected in get_type_hints(SchedulerSettings).items():
+            try:
+                object.__setattr__(self, name, check_type(name, getattr(self, name), expected))
+            except TypeError as error:
+                problems.append(str(error))
+        if problems:
+            raise ConfigError(problems)
         if not (math.isfinite(self.period_seconds) and self.period_seconds > 0):
             problems.append(f"period_seconds must be a finite number greater than 0, got {self.period_seconds}")
         for text in self.windows:
