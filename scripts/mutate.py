@@ -80,11 +80,17 @@ TARGETS: Final = {
         "antientropy/map/test_map_table.py antientropy/map/test_map_replication.py",
     ),
     "map_replication": ("antientropy/map/replication.py", "antientropy/map/test_map_replication.py"),
-    "repair_status": ("antientropy/core/repair_status.py", "antientropy/core/test_repair_status.py"),
+    "repair_status": (
+        "antientropy/replicator/core/repair_status.py",
+        "antientropy/replicator/core/test_repair_status.py",
+    ),
     "pushes": ("antientropy/replicator/pushes.py", REPLICATOR_TESTS),
-    "outbox": ("antientropy/core/outbox.py", "antientropy/core/test_outbox.py antientropy/replicator/test_hints.py"),
-    "readiness": ("antientropy/core/readiness.py", "antientropy/core/test_readiness_rules.py"),
-    "copies": ("antientropy/core/copies.py", "antientropy/core/test_readiness_rules.py"),
+    "outbox": (
+        "antientropy/replicator/core/outbox.py",
+        "antientropy/replicator/core/test_outbox.py antientropy/replicator/test_hints.py",
+    ),
+    "readiness": ("antientropy/replicator/core/readiness.py", "antientropy/replicator/core/test_readiness_rules.py"),
+    "copies": ("antientropy/core/copies.py", "antientropy/replicator/core/test_readiness_rules.py"),
     "filling": (
         "antientropy/replicator/filling.py",
         "antientropy/replicator/test_filling.py antientropy/replicator/test_filling_rules.py",
@@ -99,8 +105,8 @@ TARGETS: Final = {
         "antientropy/replicator/test_repairs_of_stores.py antientropy/replicator/test_summaries.py",
     ),
     "scanned": (
-        "antientropy/stores/scanned.py",
-        "antientropy/stores/test_scanned.py antientropy/replicator/test_replicator.py",
+        "antientropy/scanned/store.py",
+        "antientropy/scanned/test_scanned.py antientropy/replicator/test_replicator.py",
     ),
     "roster": ("gossiper_tools/kvstore/cluster/core/roster.py", "gossiper_tools/kvstore/cluster/core/test_roster.py"),
     "quorum": ("gossiper_tools/kvstore/cluster/core/quorum.py", "gossiper_tools/kvstore/cluster/core/test_quorum.py"),

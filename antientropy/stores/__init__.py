@@ -1,1 +1,1 @@
-"""The LMDB store, the in-memory store, and the temporary copy of an application's store."""
+"""The LMDB store and the in-memory store."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from antientropy import Replicator
-from antientropy.core import repair_status
+from antientropy.replicator.core import repair_status
 from benchmarks.replication.own_store import merge, scan
 from gossiper import Gossiper
 

@@ -39,8 +39,8 @@ from random import Random
 from typing import Final
 
 from antientropy import AsyncReplicator, RepairError, RepairState
-from antientropy.core.repair_status import RepairStatus
 from antientropy.gossip import build_gossip_key
+from antientropy.replicator.core.repair_status import RepairStatus
 from gossiper import AsyncGossiper, DeliveryError
 from gossiper.testing import MemoryCluster, VirtualClock
 from peerkit.rpc.fake_network import Fault, FaultKind

@@ -8,10 +8,10 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from antientropy.core import outbox
 from antientropy.core.copies import CopyReport, find_fault
-from antientropy.core.readiness import Filled, Situation, decide, has_tried_enough
 from antientropy.replicator import filling
+from antientropy.replicator.core import outbox
+from antientropy.replicator.core.readiness import Filled, Situation, decide, has_tried_enough
 from antientropy.replicator.filling import Filler
 from antientropy.replicator.status import SharedStatus
 from gossiper import EndpointView

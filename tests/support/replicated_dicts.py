@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 from antientropy import AsyncReplicator, RepairState, RepairUpdate
-from antientropy.core.readiness import Copy, Situation, decide
+from antientropy.replicator.core.readiness import Copy, Situation, decide
 from gossiper import AsyncGossiper
 from gossiper.testing import MemoryCluster, run
 

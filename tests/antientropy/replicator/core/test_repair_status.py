@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from antientropy.core.repair_status import Attempt, Completion, RepairStatus, Request
+from antientropy.replicator.core.repair_status import Attempt, Completion, RepairStatus, Request
 
 NUMBERS = st.sampled_from([0, 1, 2, 1_800_000_000_000, 2**64 - 1])
 STATUSES = st.builds(

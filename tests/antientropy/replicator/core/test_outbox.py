@@ -6,7 +6,7 @@ import tracemalloc
 
 import pytest
 
-from antientropy.core.outbox import HINT_SECONDS_MAX, Entry, Outbox, Receipt
+from antientropy.replicator.core.outbox import HINT_SECONDS_MAX, Entry, Outbox, Receipt
 
 ROW = b"key", 1, b"value"
 ROW_BYTES = Entry(ROW).size_bytes

@@ -16,11 +16,11 @@ from antientropy.limits import CHUNK_TOKENS_PUSHED_TO_APPLICATION
 from antientropy.replica.indexed import BaseReplica, Lease, ThreadRunner
 from antientropy.replica.row_io import drop_oversized
 from antientropy.replica.window import WINDOW_ROWS
-from antientropy.stores.application import StoreAdapter, decode_field
+from antientropy.scanned.application import StoreAdapter, decode_field
+from antientropy.scanned.spool import Spool
+from antientropy.scanned.store import MERGE_ROWS_MAX, NOT_SCANNED_MESSAGE, ScannedStore
 from antientropy.stores.memory import MemoryRowStore
-from antientropy.stores.scanned import MERGE_ROWS_MAX, NOT_SCANNED_MESSAGE, ScannedStore
 from antientropy.stores.source import iter_batches
-from antientropy.stores.spool import Spool
 from antientropy.stores.threads import run_blocking
 from peerkit.tasks import WorkerPool
 

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from antientropy.core.hashing import token_of
-from antientropy.core.repair_status import DISTANCE_SECONDS_MIN
+from antientropy.replicator.core.repair_status import DISTANCE_SECONDS_MIN
 
 #: How long rule 1 waits for a store that has crashed, which is enough for a restart.
 _CRASH_WAIT_SECONDS: Final = 120.0

@@ -11,11 +11,20 @@ import pytest
 
 from antientropy.core.copies import CopyReport, MergeCounts, find_fault
 from antientropy.core.modes import RepairMode
-from antientropy.core.readiness import Attempt, Copy, EndedStore, Filled, Situation, Wait, decide, has_tried_enough
 from antientropy.core.repair import LOCAL, DiffResult, Finish, SessionStateMachine
 from antientropy.core.rows import RowDigests
 from antientropy.core.sync_plan import difference
 from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX
+from antientropy.replicator.core.readiness import (
+    Attempt,
+    Copy,
+    EndedStore,
+    Filled,
+    Situation,
+    Wait,
+    decide,
+    has_tried_enough,
+)
 
 NOW = 1000
 

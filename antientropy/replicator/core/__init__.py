@@ -1,0 +1,1 @@
+"""The rules of a replicator, written without I/O, clocks, randomness, asyncio or protobuf."""
