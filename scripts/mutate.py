@@ -84,6 +84,8 @@ TARGETS: Final = {
         "antientropy/replicator/core/repair_status.py",
         "antientropy/replicator/core/test_repair_status.py",
     ),
+    "repair_placement": ("antientropy/repair/placement.py", "antientropy/test_placement.py"),
+    "stray_rows": ("antientropy/repair/coordinator/handoff.py", "antientropy/test_placement.py"),
     "pushes": ("antientropy/replicator/pushes.py", REPLICATOR_TESTS),
     "outbox": (
         "antientropy/replicator/core/outbox.py",

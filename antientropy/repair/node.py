@@ -26,6 +26,7 @@ import grpc.aio
 
 from antientropy import limits
 from antientropy.config import RepairConfig
+from antientropy.core.arguments import check_type
 from antientropy.core.copies import CopyReport
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import ALL_TOKENS, TOKEN_BITS, TokenRange
@@ -365,7 +366,7 @@ class RepairNode:
         one alone may not have noticed the crash yet, or may run 0.3.0.
         """
         self._get_replica(keyspace)
-        options = _check_options(RepairOptions() if options is None else options)
+        check_type("options", options := RepairOptions() if options is None else options, RepairOptions)
         self._check_started()
         ranges = self.membership.list_known_ranges(keyspace) if options.primary_only else ()
         if len(ranges) == 1 and ranges[0].primary != self.membership.local_endpoint:
@@ -584,10 +585,11 @@ class RepairNode:
         )
 
 
-def _check_options(options: object) -> RepairOptions:
-    if not isinstance(options, RepairOptions):
-        raise TypeError(f"options must be a RepairOptions or None, got {options!r:.100}")
-    return options
+def check_service(service: RepairNode) -> RepairNode:
+    """Return the argument ``service``, or raise ``TypeError`` unless it is a repair service or stands in for one."""
+    if not hasattr(service, "active_repairs"):
+        raise TypeError(f"service must be a RepairService, got {type(service).__name__}")
+    return service
 
 
 async def finish_repair(

@@ -1,0 +1,325 @@
+"""Tests of the repair service under a placement. ``tests/simulation/ring.py`` combines its faults."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any
+
+import pytest
+
+from antientropy import (
+    ApplicationStore,
+    RepairError,
+    RepairMode,
+    RepairOptions,
+    RepairScheduler,
+    RepairService,
+    RepairState,
+    RepairUpdate,
+    SchedulerSettings,
+    TokenRange,
+)
+from gossiper import AsyncGossiper
+from gossiper.testing import MemoryCluster, run
+
+KEYS = [f"key{number}" for number in range(40)]
+Rows = list[tuple[str, int, str]]
+#: The endpoint of each node, by its letter.
+ENDPOINTS = {name: f"127.0.0.{number}:7000" for number, name in enumerate("abcdef", start=1)}
+
+
+@cache
+def place(ring: str, copies: int, partition: int) -> list[str]:
+    """Give each node one arc of the partitions, and the following nodes a copy."""
+    first = partition * len(ring) // 256
+    return [ENDPOINTS[ring[(first + step) % len(ring)]] for step in range(min(copies, len(ring)))]
+
+
+@dataclass
+class Node:
+    """A dict with its own view of the ring. A hook runs before the function of the same name."""
+
+    ring: str
+    copies: int
+    rows: dict[str, tuple[int, str]] = field(default_factory=dict)
+    hooks: dict[str, Callable[[Rows], Any]] = field(default_factory=dict)
+    dropped: Rows = field(default_factory=list)
+    scan_count: int = 0
+    member: AsyncGossiper = field(init=False)
+    service: RepairService = field(init=False)
+
+    def owners(self, partition: int) -> list[str]:
+        return place(self.ring, self.copies, partition)
+
+    def owns(self, key: str) -> bool:
+        return self.member.endpoint in self.owners(ApplicationStore.partition_of(key))
+
+    async def call_hook(self, name: str, rows: Rows) -> None:
+        if asyncio.iscoroutine(result := self.hooks.get(name, len)(rows)):
+            await result
+
+    async def scan(self) -> Rows:
+        self.scan_count += 1
+        await self.call_hook("scan", [])
+        return [(key, *row) for key, row in self.rows.items()]
+
+    async def merge(self, rows: Rows) -> None:
+        await self.call_hook("merge", rows)
+        self.rows |= {key: (version, value) for key, version, value in rows if version > self.rows.get(key, (0,))[0]}
+
+    async def drop(self, rows: Rows) -> None:
+        await self.call_hook("drop", rows)
+        self.dropped += rows
+        for key, version, _ in rows:
+            if self.rows.get(key, (0,))[0] == version:
+                del self.rows[key]
+
+    def attach(self, member: AsyncGossiper) -> None:
+        store = ApplicationStore(self.scan, self.merge, drop=self.drop)
+        self.member = member
+        self.service = RepairService(
+            {"kv": store},
+            placement=lambda partition: self.owners(partition),  # noqa: PLW0108 - tests replace the method
+            gossiper=member,
+            clock=asyncio.get_running_loop().time,
+        )
+
+    async def repair(self, **options: Any) -> RepairUpdate:
+        return await self.service.run("kv", RepairOptions(**options))
+
+
+async def start(cluster: MemoryCluster, count: int, ring: str, copies: int = 2) -> list[Node]:
+    """Start nodes, and put every key on its owners."""
+    nodes = [Node(ring, copies) for _ in range(count)]
+    for node, endpoint in zip(nodes, ENDPOINTS.values(), strict=False):
+        await cluster.start_node(endpoint, setup=node.attach)
+        node.rows = {key: (1, "v") for key in KEYS if node.owns(key)}
+    await cluster.converged()
+    return nodes
+
+
+def set_ring(nodes: list[Node], ring: str) -> None:
+    for node in nodes:
+        node.ring = ring
+
+
+def in_cluster(scenario: Callable[[MemoryCluster], Awaitable[None]]) -> None:
+    async def main() -> None:
+        async with MemoryCluster() as cluster:
+            await scenario(cluster)
+
+    run(main(), limit_seconds=3600)
+
+
+def are_placed(nodes: list[Node]) -> bool:
+    return all(set(node.rows) == set(filter(node.owns, KEYS)) for node in nodes)
+
+
+def fail(*_: object) -> Any:
+    raise ConnectionError("outage")
+
+
+def test_ten_lost_rows_move_ten_rows_with_one_scan_per_node_and_a_check() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = await start(cluster, 6, "abcdef", copies=3)
+        for key in list(nodes[0].rows)[:10]:
+            del nodes[0].rows[key]
+        result = await nodes[0].repair()
+        assert (result.state, result.statistics.rows_moved) == (RepairState.COMPLETED, 10)
+        assert [node.scan_count for node in nodes] == [2, 1, 1, 0, 1, 1]
+        assert are_placed(nodes)
+        assert result.selected_ratio == pytest.approx(0.5, abs=0.01)
+        assert "-pr" in result.notes[0]
+        assert sum((await nodes[0].service.describe("kv")).held_ratios.values()) == 3
+
+
+def test_named_tokens_are_repaired_from_a_node_that_does_not_own_them() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, c = await start(cluster, 3, "bc")
+        everything = [TokenRange.full()]
+        equal = (await a.repair(token_ranges=everything, mode=RepairMode.PREVIEW)).statistics
+        assert (equal.rows_differing, equal.pairs_equal) == (0, equal.pairs_compared)
+        b.rows.clear()
+        result = await a.repair(token_ranges=everything)
+        assert (result.state, result.selected_ratio, a.rows, b.rows) == (RepairState.COMPLETED, 1, {}, c.rows)
+
+
+def test_participant_sends_its_stray_rows_to_nodes_that_have_joined_together() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = old, b, _ = await start(cluster, 3, "a")
+        set_ring(nodes, "abc")  # The two new nodes own a third of the partitions alone.
+        assert (await b.repair()).state is RepairState.COMPLETED
+        assert set(b.rows) == set(filter(b.owns, KEYS))
+        assert (len(old.rows), old.dropped) == (len(KEYS), [])
+
+
+@pytest.mark.parametrize("options", [{}, {"primary_only": True}])
+def test_node_that_leaves_drops_only_the_versions_that_it_has_handed_off(options: dict[str, Any]) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, b, c = await start(cluster, 3, "a")
+        set_ring(nodes, "bc")
+        b.hooks["merge"] = lambda _: a.rows.update(key0=(2, "late"))
+        result = await a.repair(**options)
+        assert result.state is RepairState.COMPLETED
+        assert set(result.handed_off) == set(map(ApplicationStore.partition_of, KEYS))
+        assert (a.rows, len(b.rows), len(c.rows)) == ({"key0": (2, "late")}, len(KEYS), len(KEYS))
+
+
+def omit_a_row(_: Node, b: Node) -> None:
+    b.hooks["merge"] = lambda rows: rows.pop() if rows[-1][0] == "key9" else None
+
+
+def write_a_conflict(value: str) -> Callable[[Node, Node], None]:
+    def write(a: Node, b: Node) -> None:
+        a.rows, b.rows = {"key0": (1, value)}, {"key0": (1, "xy".replace(value, ""))}
+
+    return write
+
+
+@pytest.mark.parametrize(
+    "disturb",
+    [
+        omit_a_row,
+        write_a_conflict("x"),
+        write_a_conflict("y"),
+        lambda _, b: b.hooks.update(merge=fail),
+        lambda _, b: b.hooks.update(scan=lambda _: b.scan_count > 1 and fail()),
+        lambda _, b: setattr(b, "ring", "a"),
+        lambda _, b: setattr(b, "owners", fail),
+        lambda a, b: b.hooks.update(merge=lambda _: setattr(a, "ring", "a")),
+        lambda _, b: b.hooks.update(merge=lambda _: setattr(b, "ring", "a")),
+    ],
+)
+def test_nothing_is_dropped_unless_every_owner_has_the_rows_and_agrees(disturb: Callable[[Node, Node], None]) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, b = await start(cluster, 2, "a")
+        set_ring(nodes, "b")
+        disturb(a, b)
+        result = await a.repair()
+        assert result.state in {RepairState.PARTIAL, RepairState.FAILED}
+        assert (a.dropped, result.handed_off) == ([], ())
+
+
+def test_disagreement_makes_the_repair_partial() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, 2, "a")
+        b.ring = "ab"
+        assert ((await b.repair()).state, b.rows) == (RepairState.PARTIAL, {})
+        assert a.rows
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"mode": RepairMode.PREVIEW}, {"mode": RepairMode.PULL}, {"peers": [ENDPOINTS["b"]]}, {"force": True}],
+)
+def test_restricted_repair_drops_nothing(options: dict[str, Any]) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, _, c = await start(cluster, 3, "abc", copies=3)
+        set_ring(nodes, "bc")
+        if "force" in options:
+            await cluster.stop(c.member)
+            await asyncio.sleep(5)
+        assert ((await a.repair(**options)).state, a.dropped) == (RepairState.COMPLETED, [])
+
+
+def test_partition_that_returns_during_the_handoff_is_kept() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, _ = await start(cluster, 2, "a")
+        set_ring(nodes, "b")
+        a.hooks["drop"] = lambda _: set_ring(nodes, "a")
+        result = await a.repair()
+        assert (result.state, len(result.handed_off)) == (RepairState.PARTIAL, 1)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_ring_that_flips_back_during_a_drop_loses_no_row(is_cancelled: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, b = await start(cluster, 2, "a")
+        set_ring(nodes, "b")
+        has_started = asyncio.Event()
+
+        async def delay(_: Rows) -> None:
+            has_started.set()
+            await asyncio.sleep(5)
+
+        a.hooks["drop"] = delay
+        first = asyncio.create_task(a.repair())
+        await has_started.wait()
+        if is_cancelled:
+            first.cancel()
+        set_ring(nodes, "a")
+        await asyncio.gather(first, b.repair(), asyncio.sleep(10), return_exceptions=True)
+        assert (set(a.rows), b.rows) == (set(KEYS), {})
+
+
+def test_drop_ends_when_the_turn_is_lost() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, _ = await start(cluster, 2, "a")
+        set_ring(nodes, "b")
+        scanner = a.service.peer_service.scanner
+        a.hooks["drop"] = lambda _: scanner.close(next(iter(scanner._scans))[1])  # As after a long pause.
+        result = await a.repair()
+        assert (result.state, len(a.dropped)) == (RepairState.PARTIAL, 1)
+        assert "turn" in result.message
+
+
+def test_drop_that_fails_makes_the_repair_partial() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, _ = await start(cluster, 2, "a")
+        set_ring(nodes, "b")
+        a.hooks["drop"] = fail
+        result = await a.repair()
+        assert (result.state, "outage" in result.message) == (RepairState.PARTIAL, True)
+
+
+@pytest.mark.parametrize(
+    "owners", [fail, *(lambda _, reply=reply: reply for reply in (None, [], "a:1", ["a"], [1], {"a:1"}, ["a:1"] * 2))]
+)
+def test_invalid_placement_gives_one_error(owners: Any) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,) = await start(cluster, 1, "a")
+        vars(a)["owners"] = owners
+        with pytest.raises(RepairError, match=r"placement\(0\)"):
+            await a.repair()
+        assert not a.scan_count
+
+
+def test_scheduler_repairs_and_hands_off_also_on_a_node_that_owns_nothing() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = await start(cluster, 3, "abc")
+        for node in nodes:
+            await RepairScheduler(node.service, SchedulerSettings(period_seconds=60)).start()
+        await asyncio.sleep(5)
+        set_ring(nodes, "bc")
+        await cluster.wait_until(lambda: are_placed(nodes), 130)
+        del nodes[1].rows["key0"]
+        await cluster.wait_until(lambda: are_placed(nodes), 130)
+
+
+def test_service_runs_again_when_its_gossiper_does() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, 2, "ab")
+        await a.member.stop()
+        with pytest.raises(RepairError, match="not running"):
+            await a.repair()
+        a.rows.clear()
+        await a.member.start()
+        await cluster.wait_until(lambda: a.member.is_alive(b.member.endpoint))
+        assert ((await a.repair()).state, a.rows) == (RepairState.COMPLETED, b.rows)

@@ -1,0 +1,203 @@
+"""Tests of the ways in which a repair service is served, over real gRPC, and of its arguments."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from commands import run_nodetool
+
+from antientropy import (
+    ApplicationStore,
+    ConfigError,
+    FixedMembership,
+    MemoryRowStore,
+    RepairAdmin,
+    RepairConfig,
+    RepairError,
+    RepairOptions,
+    RepairScheduler,
+    RepairService,
+    RepairState,
+    Replicator,
+    Row,
+)
+from gossiper import AsyncGossiper, GossipConfig, Gossiper
+from gossiper_tools.kvstore.devcluster.children import reserve_port
+
+ALONE = FixedMembership("127.0.0.1:7100", [])
+
+
+@pytest.fixture
+def endpoints() -> Iterator[tuple[str, str]]:
+    with reserve_port() as first, reserve_port() as second:
+        yield f"127.0.0.1:{first}", f"127.0.0.1:{second}"
+
+
+async def test_one_call_serves_the_peers_and_every_repair_command(
+    endpoints: tuple[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    a, b = endpoints
+    merged: list[Any] = []
+    stores = ApplicationStore(lambda: [("city", 1, "Paris")], print), ApplicationStore(merged.copy, merged.extend)
+    async with (
+        RepairService({"kv": stores[0]}, FixedMembership(a, [b]), listen=a) as service,
+        RepairService({"kv": stores[1]}, FixedMembership(b, [a]), listen=b),
+    ):
+        assert (await run_nodetool(capsys, "-h", a, "repair", "--key", "city")).status == 0
+        assert merged == [("city", 1, "Paris")]
+        await (scheduler := RepairScheduler(service)).start()
+        for command in "list", "history", "summarize", "schedule":
+            assert (await run_nodetool(capsys, "-h", a, "repair_admin", command)).status == 0
+    assert not scheduler.is_running
+
+
+async def test_nodetool_shows_the_ownership_and_the_share(capsys: pytest.CaptureFixture[str]) -> None:
+    member = AsyncGossiper(GossipConfig.local())
+    RepairService(
+        {"kv": MemoryRowStore()},
+        placement=lambda partition: [member.endpoint if partition < 64 else "127.0.0.1:1"],
+        gossiper=member,
+    )
+    async with member:
+        assert "25.0%" in (await run_nodetool(capsys, "-h", member.endpoint, "status")).out
+        text = (await run_nodetool(capsys, "-h", member.endpoint, "repair")).out
+    assert "64 of 256" in text
+    assert "nodetool repair -st 0" in text
+
+
+async def test_row_stores_hand_off_but_keep_their_rows(endpoints: tuple[str, str]) -> None:
+    a, b = endpoints
+    stores = MemoryRowStore(), MemoryRowStore()
+    stores[0].apply(rows := [Row(b"live", 1, b"v"), Row(b"gone", 1, b"", deleted=True)])
+    async with (
+        RepairService({"kv": stores[0]}, placement=lambda _: [b], listen=a) as service,
+        RepairService({"kv": stores[1]}, placement=lambda _: [b], listen=b),
+    ):
+        for options in RepairOptions(), RepairOptions(full=True):
+            result = await service.run("kv", options)
+            assert set(result.handed_off) == {MemoryRowStore.partition_of(row.key) for row in rows}
+    assert set(stores[0].scan()) == set(stores[1].scan()) == set(rows)
+
+
+async def test_node_that_reaches_itself_under_another_name_drops_nothing(endpoints: tuple[str, str]) -> None:
+    endpoint, dropped = endpoints[0], list[Any]()
+    store = ApplicationStore(lambda: [("city", 1, "Paris")], print, drop=dropped.extend)
+    other_name = endpoint.replace("127.0.0.1", "localhost")
+    async with RepairService({"kv": store}, placement=lambda _: [other_name], listen=endpoint) as service:
+        assert ((await service.run("kv")).state, dropped) == (RepairState.FAILED, [])
+
+
+async def test_swapped_endpoints_of_a_fixed_membership_do_not_complete(endpoints: tuple[str, str]) -> None:
+    a, b = endpoints
+    async with RepairService({"kv": MemoryRowStore()}, FixedMembership(b, [a]), listen=a) as service:
+        assert (await service.run("kv")).state is RepairState.FAILED
+
+
+async def test_scan_waits_for_a_drop_whose_thread_has_outlasted_its_service(endpoints: tuple[str, str]) -> None:
+    a, b = endpoints
+    rows, merged, has_started, may_end = [("city", 1, "Paris")], list[Any](), threading.Event(), threading.Event()
+
+    def drop(_: object) -> None:
+        has_started.set()
+        may_end.wait(60)
+        rows.clear()
+
+    store, config = ApplicationStore(rows.copy, rows.extend, drop=drop), RepairConfig(rpc_timeout_seconds=1)
+    owners = [b]
+
+    def serve(store: ApplicationStore, endpoint: str, config: RepairConfig | None = None) -> RepairService:
+        return RepairService({"kv": store}, config=config, placement=lambda _: owners, listen=endpoint)
+
+    async with serve(ApplicationStore(merged.copy, merged.extend), b):
+        async with serve(store, a, config) as service:
+            first = asyncio.create_task(service.run("kv"))
+            assert await asyncio.to_thread(has_started.wait, 60)
+        await asyncio.gather(first, return_exceptions=True)
+        owners.append(a)
+        async with serve(store, a) as service:
+            async for update in service.repair("kv"):
+                if "Scanning" in update.message:
+                    asyncio.get_running_loop().call_later(0.2, may_end.set)
+    assert rows == merged == [("city", 1, "Paris")]
+
+
+def test_blocking_gossiper_serves_a_fixed_membership_and_can_be_started_again(endpoints: tuple[str, str]) -> None:
+    endpoint = endpoints[0]
+    member = Gossiper(GossipConfig.local(listen=endpoint))
+    service = RepairService({"kv": MemoryRowStore()}, FixedMembership(endpoint, []), gossiper=member)
+    for _ in range(2):
+        with pytest.raises(RepairError, match="start its gossiper"):
+            service.run_blocking("kv")
+        with member:
+            assert service.run_blocking("kv").state is RepairState.COMPLETED
+
+
+async def merge_async(_: object) -> None:
+    """Store nothing."""
+
+
+def place(_: int) -> list[str]:
+    return ["127.0.0.1:7100"]
+
+
+@pytest.mark.parametrize(
+    ("error", "name", "arguments"),
+    [
+        (TypeError, "stores", {"stores": MemoryRowStore()}),
+        (TypeError, "stores", {"stores": {"kv": {}}}),
+        (TypeError, "stores", {"stores": {1: MemoryRowStore()}}),
+        (TypeError, "membership", {"membership": ["127.0.0.1:7100"]}),
+        (TypeError, "config", {"config": {}}),
+        (TypeError, "placement", {"placement": ["127.0.0.1:7100"]}),
+        (TypeError, "gossiper", {"gossiper": "toy"}),
+        (TypeError, "listen", {"listen": 7100}),
+        (TypeError, "merge", {"stores": {"kv": ApplicationStore(list, merge_async)}, "gossiper": Gossiper("toy")}),
+        (ConfigError, "keyspace", {"stores": {"": MemoryRowStore()}}),
+        (ConfigError, "either membership", {"membership": None}),
+        (ConfigError, "either membership", {"placement": place, "listen": "127.0.0.1:7100"}),
+        (ConfigError, "listen", {"listen": "7100"}),
+        (ConfigError, "listen", {"membership": None, "placement": place}),
+        (ConfigError, "listen", {"membership": None, "placement": place, "listen": "0.0.0.0:7100"}),
+        (ConfigError, "either gossiper", {"listen": "127.0.0.1:7100", "gossiper": Gossiper("toy")}),
+        (ConfigError, "credentials", {"config": RepairConfig(plaintext=True), "gossiper": Gossiper("toy")}),
+        (
+            ConfigError,
+            "version_at",
+            {"membership": None, "placement": place, "listen": "a:1", "config": RepairConfig(version_at=int)},
+        ),
+    ],
+)
+def test_invalid_argument_is_named(error: type[Exception], name: str, arguments: dict[str, Any]) -> None:
+    defaults: dict[str, Any] = {"stores": {"kv": MemoryRowStore()}, "membership": ALONE}
+    with pytest.raises(error, match=name):
+        RepairService(**defaults | arguments)
+
+
+async def test_arguments_of_the_other_classes_are_checked() -> None:
+    wrong: Any = "text"
+    for create in RepairScheduler, RepairAdmin:
+        with pytest.raises(TypeError, match="service"):
+            create(wrong)
+    with pytest.raises(TypeError, match="drop"):
+        ApplicationStore(list, print, drop=wrong)
+    async with RepairService({"kv": MemoryRowStore()}, ALONE) as service:
+        with pytest.raises(TypeError, match="settings"):
+            RepairScheduler(service, wrong)
+        with pytest.raises(TypeError, match="options"):
+            await service.run("kv", wrong)
+        with pytest.raises(TypeError, match="Gossiper"):
+            service.run_blocking("kv")
+
+
+def test_gossiper_takes_either_a_service_or_replicators() -> None:
+    first, second = Gossiper("toy"), Gossiper("toy")
+    RepairService({}, ALONE, gossiper=first)
+    Replicator(second, "kv", list, print)
+    with pytest.raises(ConfigError, match="either"):
+        Replicator(first, "kv", list, print)
+    with pytest.raises(ConfigError, match="either"):
+        RepairService({}, ALONE, gossiper=second)
