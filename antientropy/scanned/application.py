@@ -136,8 +136,9 @@ class ApplicationStore:
         merge: A function that receives a list of rows. It must store each one whose version is higher than the stored
             one, whichever partition it is in, and compare the versions atomically.
         drop: A function that receives a list of rows that this node does not own, and that a repair has just found on
-            all of their owners. It removes each one whose version is still the stored one, and must compare the
-            versions atomically. Without it, the rows stay, and each repair compares them again.
+            all of their owners. It removes each one whose version is still the stored one, must compare the
+            versions atomically, and must commit before it returns. Without it, the rows stay, and each repair compares
+            them again.
 
     Raises:
         TypeError: An argument is not a function, or ``merge`` or ``drop`` is a generator.
@@ -228,7 +229,7 @@ class StoreAdapter:
         Raises:
             StoreError: The function has not returned in time, or the member is stopping.
         """
-        return await self._write("merge", rows, nullcontext)
+        return await self._write("merge", rows, nullcontext, limits.NO_PROGRESS_SECONDS_MAX)
 
     async def drop(self, rows: Sequence[SpoolRow], check_turn: Callable[[], None]) -> None:
         """Pass rows to ``drop`` unless ``check_turn`` raises ``StoreError``. Raise that too if ``drop`` fails."""
@@ -243,24 +244,34 @@ class StoreAdapter:
             finally:
                 self._running_drops.pop()
 
-        if error := await self._write("drop", rows, block_scans):
+        try:
+            # The call itself has no deadline. A cancelled one may still commit, after scans have been let in again.
+            async with asyncio.timeout(limits.NO_PROGRESS_SECONDS_MAX):
+                error = await self._write("drop", rows, block_scans, None)
+        except TimeoutError:
+            raise StoreError("drop() has not returned in time") from None
+        if error is not None:
             check_turn()
             logger.error("keyspace %s: drop() failed", self.keyspace, exc_info=error)
             raise StoreError(f"drop() raised {error!r:.300} {LOG_HINT}")
 
-    async def _write(self, name: str, rows: Sequence[SpoolRow], guard: _Guard) -> BaseException | None:
+    async def _write(
+        self, name: str, rows: Sequence[SpoolRow], guard: _Guard, seconds: float | None
+    ) -> BaseException | None:
         changes = [(decode_field(key), version, decode_field(value)) for key, version, value in rows]
         await self._write_lock.acquire()
-        work = self._write_in_time(name, changes, guard)
+        work = self._write_in_time(name, changes, guard, seconds)
         task = self._write_task = asyncio.create_task(work, name=f"{name} of {self.keyspace}")
         task.add_done_callback(lambda _: self._write_lock.release())
         return await shield_quietly(task)
 
-    async def _write_in_time(self, name: str, changes: list[Any], guard: _Guard) -> BaseException | None:
+    async def _write_in_time(
+        self, name: str, changes: list[Any], guard: _Guard, seconds: float | None
+    ) -> BaseException | None:
         if self._is_stopped:  # The application may have closed its store.
             raise StoreError("this replica is stopping")
         try:
-            async with asyncio.timeout(limits.NO_PROGRESS_SECONDS_MAX):
+            async with asyncio.timeout(seconds):
                 return await call_in_task(partial(_call, self._functions[name], guard), changes)
         except (TimeoutError, asyncio.CancelledError):
             raise StoreError(f"{name}() has not returned in time") from None

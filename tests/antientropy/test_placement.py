@@ -232,6 +232,28 @@ def test_restricted_repair_drops_nothing(options: dict[str, Any]) -> None:
         assert ((await a.repair(**options)).state, a.dropped) == (RepairState.COMPLETED, [])
 
 
+def test_host_filter_need_not_name_an_owner_of_the_stray_rows() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, *_ = await start(cluster, 4, "abcd")
+        a.rows[
+            next(
+                key
+                for key in KEYS
+                if ENDPOINTS["b"] not in a.owners(ApplicationStore.partition_of(key)) and not a.owns(key)
+            )
+        ] = 1, "v"
+        assert ((await a.repair(peers=[ENDPOINTS["b"]])).state, a.dropped) == (RepairState.COMPLETED, [])
+
+
+def test_repair_is_partial_if_its_node_becomes_an_owner_meanwhile() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, _ = await start(cluster, 2, "b")
+        a.hooks["scan"] = lambda _: set_ring(nodes, "ab")
+        assert (await a.repair()).state is RepairState.PARTIAL
+
+
 def test_partition_that_returns_during_the_handoff_is_kept() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -242,25 +264,29 @@ def test_partition_that_returns_during_the_handoff_is_kept() -> None:
         assert (result.state, len(result.handed_off)) == (RepairState.PARTIAL, 1)
 
 
-@pytest.mark.parametrize("is_cancelled", [False, True])
-def test_ring_that_flips_back_during_a_drop_loses_no_row(is_cancelled: bool) -> None:
+@pytest.mark.parametrize(("is_cancelled", "seconds"), [(False, 5), (True, 5), (False, 150)])
+def test_ring_that_flips_back_during_a_drop_loses_no_row(is_cancelled: bool, seconds: int) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         nodes = a, b = await start(cluster, 2, "a")
         set_ring(nodes, "b")
         has_started = asyncio.Event()
 
-        async def delay(_: Rows) -> None:
-            has_started.set()
-            await asyncio.sleep(5)
+        async def delete_later(rows: Rows) -> None:
+            await asyncio.sleep(seconds)
+            del a.rows[rows[0][0]]
 
-        a.hooks["drop"] = delay
+        async def delete(rows: Rows) -> None:
+            has_started.set()
+            await asyncio.shield(delete_later(rows))  # A database does not notice a cancellation.
+
+        a.hooks["drop"] = delete
         first = asyncio.create_task(a.repair())
         await has_started.wait()
         if is_cancelled:
             first.cancel()
         set_ring(nodes, "a")
-        await asyncio.gather(first, b.repair(), asyncio.sleep(10), return_exceptions=True)
+        await asyncio.gather(first, b.repair(), asyncio.sleep(seconds + 5), return_exceptions=True)
         assert (set(a.rows), b.rows) == (set(KEYS), {})
 
 
@@ -270,7 +296,7 @@ def test_drop_ends_when_the_turn_is_lost() -> None:
         nodes = a, _ = await start(cluster, 2, "a")
         set_ring(nodes, "b")
         scanner = a.service.peer_service.scanner
-        a.hooks["drop"] = lambda _: scanner.close(next(iter(scanner._scans))[1])  # As after a long pause.
+        a.hooks["drop"] = lambda _: scanner.close(scanner._find_turn("kv") or 0)  # As after a long pause.
         result = await a.repair()
         assert (result.state, len(a.dropped)) == (RepairState.PARTIAL, 1)
         assert "turn" in result.message
@@ -316,10 +342,14 @@ def test_service_runs_again_when_its_gossiper_does() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, b = await start(cluster, 2, "ab")
+        await (scheduler := RepairScheduler(a.service)).start()
+        await a.repair()
         await a.member.stop()
+        assert not scheduler.is_running
         with pytest.raises(RepairError, match="not running"):
             await a.repair()
         a.rows.clear()
         await a.member.start()
         await cluster.wait_until(lambda: a.member.is_alive(b.member.endpoint))
         assert ((await a.repair()).state, a.rows) == (RepairState.COMPLETED, b.rows)
+        assert scheduler.is_running

@@ -155,6 +155,7 @@ def place(_: int) -> list[str]:
         (TypeError, "placement", {"placement": ["127.0.0.1:7100"]}),
         (TypeError, "gossiper", {"gossiper": "toy"}),
         (TypeError, "listen", {"listen": 7100}),
+        (TypeError, "clock", {"clock": 5}),
         (TypeError, "merge", {"stores": {"kv": ApplicationStore(list, merge_async)}, "gossiper": Gossiper("toy")}),
         (ConfigError, "keyspace", {"stores": {"": MemoryRowStore()}}),
         (ConfigError, "either membership", {"membership": None}),
@@ -187,6 +188,8 @@ async def test_arguments_of_the_other_classes_are_checked() -> None:
     async with RepairService({"kv": MemoryRowStore()}, ALONE) as service:
         with pytest.raises(TypeError, match="settings"):
             RepairScheduler(service, wrong)
+        with pytest.raises(TypeError, match="scheduler"):
+            RepairAdmin(service, wrong)
         with pytest.raises(TypeError, match="options"):
             await service.run("kv", wrong)
         with pytest.raises(TypeError, match="Gossiper"):
