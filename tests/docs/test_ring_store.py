@@ -1,0 +1,144 @@
+"""Runs examples/ring_store.py as real processes with the real nodetool, in the steps of docs/repair.md."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from example_programs import EXAMPLES
+from pages import assert_output_matches, find_code_blocks, find_sessions
+
+from gossiper_tools.kvstore.devcluster.children import reserve_port
+
+pytestmark = pytest.mark.slow
+
+PAGE = "repair.md"
+KEY_COUNT = 200
+Eventually = Callable[..., None]
+
+
+class Node:
+    """A process of the example, which ``stack`` kills."""
+
+    def __init__(self, stack: ExitStack, log: Path, endpoint: str, seed: str) -> None:
+        self.endpoint, self.log = endpoint, log
+        settings = {"GOSSIPER_LISTEN": endpoint, "GOSSIPER_SEEDS": seed, "GOSSIPER_INTERVAL_SECONDS": "0.2"}
+        with log.open("w") as errors:
+            self.process = subprocess.Popen(
+                [sys.executable, EXAMPLES / "ring_store.py"],
+                env=os.environ | settings,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                text=True,
+                bufsize=1,
+            )
+        stack.enter_context(self.process)
+        stack.callback(self.process.kill)
+
+    def send(self, *lines: str) -> None:
+        assert self.process.stdin is not None
+        self.process.stdin.write("".join(f"{line}\n" for line in lines))
+
+    def query(self, line: str) -> str:
+        self.send(line)
+        assert self.process.stdout is not None
+        return str(self.process.stdout.readline()).strip()
+
+    def count(self) -> int:
+        """Return the number of local rows, after the start and all earlier commands have finished."""
+        return int(self.query("count"))
+
+    def read_last_lines(self, count: int) -> str:
+        return "\n".join(self.log.read_text().splitlines()[-count:])
+
+    def run_nodetool(self, command: str) -> str:
+        arguments = [sys.executable, "-m", "gossiper_tools.nodetool", "-h", self.endpoint, *command.split()[1:]]
+        result = subprocess.run(arguments, capture_output=True, text=True, timeout=60, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
+
+
+Start = Callable[..., Node]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    """Return a function that starts a node, on a new endpoint by default. The first node is the seed."""
+    endpoints: list[str] = []
+    with ExitStack() as stack:
+
+        def start_node(endpoint: str = "") -> Node:
+            endpoints.append(endpoint or f"127.0.0.1:{stack.enter_context(reserve_port())}")
+            return Node(stack, tmp_path / f"{len(endpoints)}.log", endpoints[-1], endpoints[0])
+
+        yield start_node
+
+
+def test_ring_keeps_three_copies_through_the_steps_of_the_guide(start: Start, eventually: Eventually) -> None:
+    documented = dict(find_sessions(PAGE))
+    first = start()
+    first.count()
+    nodes = first, second, third, fourth = [first, start(), start(), start()]
+
+    def run_as_documented(command: str) -> str:
+        output = first.run_nodetool(command)
+        assert_output_matches(documented[command], output)
+        return output
+
+    def count_copies() -> int:
+        return sum(node.count() for node in nodes)
+
+    assert count_copies() == 0
+    fourth.run_nodetool("nodetool status --wait-alive 4")
+    fourth.send(*(f"put k{number} old" for number in range(KEY_COUNT)), "put k0 new", "delete k1")
+    fourth.count()
+    assert count_copies() == 3 * KEY_COUNT
+    status = run_as_documented("nodetool status")
+
+    fifth = start()
+    assert fifth.count() > 0
+    assert_output_matches(documented["python examples/ring_store.py"], fifth.read_last_lines(2))
+    run_as_documented("nodetool repair")
+
+    fifth.send("leave")
+    assert fifth.process.wait(60) == 0
+    assert_output_matches(find_code_blocks(PAGE, "text")[0], fifth.read_last_lines(1))
+    assert count_copies() == 3 * KEY_COUNT
+
+    fourth.process.send_signal(signal.SIGTERM)
+    assert fourth.process.wait(60) == 0
+    nodes = [first, second, third]
+    (host_id,) = re.findall(rf"{fourth.endpoint} .*% +(\S+)", status)
+    first.run_nodetool(f"nodetool removenode {host_id}")
+    for node in second, third:
+        eventually(
+            lambda node=node: fourth.endpoint not in node.run_nodetool("nodetool status"), "the removal has spread"
+        )
+    copy_count = count_copies()
+    run_as_documented("nodetool repair -st 0 -et 0x3fffffffffffffff")
+    assert copy_count < count_copies() < 3 * KEY_COUNT
+
+    third.process.kill()  # It loses all rows, and its start fetches them again.
+    third.process.wait()
+    nodes[2] = third = start(third.endpoint)
+    assert third.count() == KEY_COUNT
+    assert count_copies() == 3 * KEY_COUNT
+    assert [third.query(f"get k{number}") for number in range(3)] == ["new", "None", "old"]
+
+
+def test_last_node_keeps_its_rows_and_stops_at_the_end_of_its_input(start: Start) -> None:
+    node = start()
+    node.send("put city Paris", "leave", "put river Seine")
+    assert (node.query("get city"), node.count()) == ("Paris", 2)
+    node.process.communicate(timeout=60)
+    assert node.process.returncode == 0
+    assert "cannot leave" in node.log.read_text()
+    assert "Traceback" not in node.log.read_text()
