@@ -2,9 +2,9 @@
 
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
 sends 50 * N random messages to a node's listeners. It then simulates N / 10 schedules of faults, N gossip clusters,
-N clusters with a periodic job, N / 4 each of clusters with leaders, shared maps, replicators and sharded stores, and
-N / 20 overloaded clusters. It also checks that the memory use of real nodes stays constant over 50 * N requests, and
-runs the tests with the marker ``soak``, which try every benchmark at a tiny size.
+N clusters with a periodic job, N / 4 each of clusters with leaders, shared maps, replicators, rings and sharded stores,
+and N / 20 overloaded clusters. It also checks that the memory use of real nodes stays constant over 50 * N requests,
+and runs the tests with the marker ``soak``, which try every benchmark at a tiny size.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
 ``--first``. The exit status is 1 if anything was found, or if a test could not run.
@@ -22,7 +22,15 @@ ROOT = Path(__file__).resolve().parent.parent
 #: The default number of simulated clusters, which takes about one night on 8 cores.
 SEEDS = 20_000
 #: The number of gossip simulations per simulation of each other kind.
-SEEDS_PER_MODE = {"--schedules": 1, "--map": 4, "--replicator": 4, "--leaders": 4, "--store": 4, "--overload": 20}
+SEEDS_PER_MODE = {
+    "--schedules": 1,
+    "--map": 4,
+    "--replicator": 4,
+    "--ring": 4,
+    "--leaders": 4,
+    "--store": 4,
+    "--overload": 20,
+}
 #: The number of gossip simulations per random schedule of faults, for a default total of 2,000.
 SEEDS_PER_SCHEDULE = 10
 #: The number of random messages, and of requests in the memory test, per seed, for a default total of one million.

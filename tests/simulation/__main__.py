@@ -23,6 +23,7 @@ from tests.simulation.run import run_seed
 @click.option("--schedules", is_flag=True, help="Count the starts and completions of a periodic job in each period.")
 @click.option("--map", is_flag=True, help="Check the convergence, durability and deletions of a shared map.")
 @click.option("--replicator", is_flag=True, help="Check that replicated stores keep their rows in rollouts and faults.")
+@click.option("--ring", is_flag=True, help="Check that repairs move rows to their owners while the ring changes.")
 @click.option("--overload", is_flag=True, help="Starve 15 to 40 members of CPU for 30 s, and inject no other fault.")
 @click.option("--nodes", type=click.IntRange(2, NODES_MAX), help="Number of nodes. By default, the seed chooses it.")
 @click.option(
@@ -34,12 +35,12 @@ from tests.simulation.run import run_seed
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Number of worker processes.")
 def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
     """Simulate clusters in virtual time, inject faults derived from a seed, and check invariants."""
-    if sum(settings[mode] for mode in ("store", "leaders", "schedules", "map", "replicator", "overload")) > 1:
+    if sum(settings[mode] for mode in ("store", "leaders", "schedules", "map", "replicator", "ring", "overload")) > 1:
         raise click.UsageError(
-            "choose at most one of --store, --leaders, --schedules, --map, --replicator and --overload"
+            "choose at most one of --store, --leaders, --schedules, --map, --replicator, --ring and --overload"
         )
-    if (settings["schedules"] or settings["map"] or settings["replicator"]) and settings["nodes"]:
-        raise click.UsageError("--schedules, --map and --replicator cannot be combined with --nodes")
+    if any(settings[mode] for mode in ("schedules", "map", "replicator", "ring")) and settings["nodes"]:
+        raise click.UsageError("--schedules, --map, --replicator and --ring cannot be combined with --nodes")
     if settings["seconds"] is None:
         settings["seconds"] = JOB_SECONDS if settings["schedules"] else STORE_SECONDS if settings["store"] else SECONDS
     options = [Options(seed=seed, **settings) for seed in range(first_seed, first_seed + count)]

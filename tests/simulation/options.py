@@ -46,6 +46,8 @@ class Options:
     """Whether to check a shared map."""
     replicator: bool = False
     """Whether to check the stores of a replicator."""
+    ring: bool = False
+    """Whether to check a repair service under a placement."""
     overload: bool = False
     """Whether to starve the members of CPU instead of injecting faults."""
     nodes: int | None = None
@@ -58,7 +60,7 @@ class Options:
         arguments = ["python", "-m", "tests.simulation", "--seed", str(self.seed)]
         arguments += ["--store"] * self.store + ["--schedules"] * self.schedules + ["--replicator"] * self.replicator
         arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload + ["--map"] * self.map
-        arguments += [] if self.nodes is None else ["--nodes", str(self.nodes)]
+        arguments += ["--ring"] * self.ring + ([] if self.nodes is None else ["--nodes", str(self.nodes)])
         return shlex.join([*arguments, "--seconds", f"{self.seconds:.17g}"])
 
 

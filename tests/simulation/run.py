@@ -27,6 +27,7 @@ from tests.simulation.options import Options
 from tests.simulation.overload import run_overload_phases
 from tests.simulation.process import ProcessRunner
 from tests.simulation.replicator import ReplicatorSimulation
+from tests.simulation.ring import RingSimulation
 from tests.simulation.shared_map import MapSimulation
 from tests.simulation.store.phases import run_store_phases
 from tests.simulation.store.world import StoreWorld
@@ -35,7 +36,7 @@ from tests.simulation.world import World
 
 #: The virtual time after the fault phase within which the run must finish.
 _FINISH_TIMEOUT_SECONDS: Final = 3_600.0
-#: The same for a map or a replicator, whose own deadlines grow with the time of a scan.
+#: The same for a map, a replicator or a ring, whose own deadlines grow with the time of a scan.
 _ATTACHMENT_TIMEOUT_SECONDS: Final = 20_000.0
 #: How long all standalone gossipers are suspended after they start, and how long they then get to reconnect.
 _SUSPENDED_SECONDS: Final = 60.0
@@ -62,7 +63,7 @@ class SeedResult:
 
 def run_seed(options: Options) -> SeedResult:
     """Run one seed. The same options always produce the same result."""
-    if options.map or options.replicator:
+    if options.map or options.replicator or options.ring:
         return _run_attachment_seed(options)
     with (
         tempfile.TemporaryDirectory(prefix="simulation-") as directory,
@@ -96,7 +97,11 @@ def run_seed(options: Options) -> SeedResult:
 def _run_attachment_seed(options: Options) -> SeedResult:
     violation = None
     with tempfile.TemporaryDirectory(prefix="simulation-") as directory, _disable_logging_and_fsync():
-        simulation = MapSimulation(options.seed, Path(directory)) if options.map else ReplicatorSimulation(options.seed)
+        simulation: MapSimulation | ReplicatorSimulation | RingSimulation
+        if options.map:
+            simulation = MapSimulation(options.seed, Path(directory))
+        else:
+            simulation = (RingSimulation if options.ring else ReplicatorSimulation)(options.seed)
         try:
             run_virtual(simulation.run(options.seconds), limit_seconds=options.seconds + _ATTACHMENT_TIMEOUT_SECONDS)
         except Violation as error:
