@@ -215,7 +215,7 @@ class RingSimulation:
 
     def _check_completed(self, repair: Repair, result: RepairUpdate) -> None:
         node, options, since = repair.coordinator, repair.options, repair.started_at
-        if options.mode is not RepairMode.REPAIR or options.peers or options.primary_only:
+        if options.is_restricted or options.peers or options.primary_only:
             return
 
         def is_repaired(partition: int, owners: set[str]) -> bool:
