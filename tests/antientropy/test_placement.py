@@ -12,6 +12,7 @@ import pytest
 
 from antientropy import (
     ApplicationStore,
+    MemoryRowStore,
     RepairError,
     RepairMode,
     RepairOptions,
@@ -206,6 +207,45 @@ def test_nothing_is_dropped_unless_every_owner_has_the_rows_and_agrees(disturb: 
         result = await a.repair()
         assert result.state in {RepairState.PARTIAL, RepairState.FAILED}
         assert (a.dropped, result.handed_off) == ([], ())
+
+
+@pytest.mark.parametrize("function", ["scan", "merge"])
+def test_repair_is_partial_if_its_coordinator_gains_a_partition(function: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, _, _ = await start(cluster, 3, "abc")
+        a.rows.clear()
+
+        def change_owners(_: Rows) -> None:
+            is_gained = a.scan_count == 1  # The check at the end is the second scan.
+            vars(a)["owners"] = lambda partition: place("a" if is_gained and partition == 128 else "abc", 2, partition)
+
+        a.hooks[function] = change_owners  # A change in the scan is reverted before the repair ends.
+        result = await a.repair()
+        assert result.state is RepairState.PARTIAL
+        assert [fault.token_ranges for fault in result.faults] == [(TokenRange(128 << 56, (129 << 56) - 1),)]
+
+
+def test_repair_of_a_row_store_is_partial_if_it_gains_a_partition_while_it_waits_for_another() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        services, rings = [], {128: "b"}
+
+        def owners(partition: int) -> list[str]:
+            return place(rings.get(partition, "ab"), 2, partition)
+
+        def attach(member: AsyncGossiper) -> None:
+            services.append(RepairService({"kv": MemoryRowStore()}, placement=owners, gossiper=member))
+
+        for name in "ab":
+            await cluster.start_node(ENDPOINTS[name], setup=attach)
+        await cluster.converged()
+        cluster.network.hang(ENDPOINTS["b"])
+        repairs = asyncio.gather(services[0].run("kv"), services[0].run("kv"))
+        await asyncio.sleep(0.5)
+        rings[128] = "a"
+        cluster.network.resume(ENDPOINTS["b"])
+        assert {result.state for result in await repairs} == {RepairState.PARTIAL}
 
 
 def test_disagreement_makes_the_repair_partial() -> None:
