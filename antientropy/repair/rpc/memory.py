@@ -100,9 +100,13 @@ class MemoryConnection:
         message_timeout = asyncio.timeout(message_timeout_seconds)
 
         async def encode_requests() -> AsyncGenerator[bytes, None]:
-            async for request in requests:
-                message_timeout.reschedule(asyncio.get_running_loop().time() + message_timeout_seconds)
-                yield request.SerializeToString()
+            try:
+                async for request in requests:
+                    message_timeout.reschedule(asyncio.get_running_loop().time() + message_timeout_seconds)
+                    yield request.SerializeToString()
+            finally:
+                if isinstance(requests, AsyncGenerator):  # The garbage collector may run in another thread.
+                    await requests.aclose()
 
         async with (
             _enforce_deadline(timeout_seconds),

@@ -180,6 +180,16 @@ async def test_status_code_and_detail_are_preserved_for_every_call_type(harness:
         assert (caught.value.code, caught.value.detail) == (grpc.StatusCode.ABORTED, "the session is gone")
 
 
+@pytest.mark.parametrize("harness", ["memory"], indirect=True)
+async def test_failed_stream_closes_its_requests(harness: Harness) -> None:
+    """The garbage collector may otherwise close them from another thread, which a virtual-time loop rejects."""
+    harness.echo.error = CallError(grpc.StatusCode.ABORTED, "the session is gone")
+    requests = generate_pushes(9)
+    with pytest.raises(CallError):
+        await harness.connection.request_stream("Push", requests, 10, 10)
+    assert await anext(requests, None) is None
+
+
 async def test_status_lost_by_grpc_becomes_unavailable() -> None:
     error = grpc.aio.AioRpcError(
         grpc.StatusCode.INTERNAL, grpc.aio.Metadata(), grpc.aio.Metadata(), "Internal error from Core"
