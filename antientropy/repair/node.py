@@ -374,17 +374,6 @@ class RepairNode:
             return replace(options, primary_only=ranges[0].primary not in unreachable)
         return options
 
-    def hand_off(self, keyspace: str) -> AsyncGenerator[RepairUpdate, None]:
-        """Repair only the partitions in which this node has rows without owning them, as a scheduler does.
-
-        Args:
-            keyspace: The name of the keyspace.
-
-        Returns:
-            The progress updates. The last one has a final state.
-        """
-        return self._follow(keyspace, RepairOptions(), ())
-
     def synchronize(
         self, keyspace: str, ranges: Sequence[SelectedRange], on_synced: RepairedCallback
     ) -> AsyncGenerator[RepairUpdate, None]:

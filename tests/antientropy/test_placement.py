@@ -371,7 +371,8 @@ def test_scheduler_repairs_and_hands_off_also_on_a_node_that_owns_nothing() -> N
         nodes = await start(cluster, 3, "abc")
         for node in nodes:
             await RepairScheduler(node.service, SchedulerSettings(period_seconds=60)).start()
-        await asyncio.sleep(5)
+        await asyncio.sleep(70)
+        assert {info.state for node in nodes for info in await node.service.history()} == {RepairState.COMPLETED}
         set_ring(nodes, "bc")
         await cluster.wait_until(lambda: are_placed(nodes), 130)
         del nodes[1].rows["key0"]
