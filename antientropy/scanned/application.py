@@ -45,6 +45,8 @@ _ASYNC_SCAN_ROWS: Final = 256
 #: The time after which it passes fewer. Only rows that were passed count as progress.
 _ASYNC_SCAN_SECONDS: Final = 1.0
 _DROP_POLL_SECONDS: Final = 0.05
+#: The endpoint and the keyspace of each call of ``drop`` in this process. A thread can outlast its service.
+_running_drops: Final[list[tuple[str, str]]] = []
 
 
 def _encode_field(field: object) -> bytes:
@@ -157,8 +159,6 @@ class ApplicationStore:
                 raise TypeError(f"{name} must be a function, got {function!r}")
             if name != "scan" and (inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function)):
                 raise TypeError(f"{name} must not be a generator, because nothing would run it")
-        self._running_drops: list[None] = []
-        """One item for each call of ``drop``. It is kept here, because a thread can outlast its service."""
 
     @staticmethod
     def partition_of(key: str | bytes | int) -> int:
@@ -183,9 +183,10 @@ def reject_async_functions(store: ApplicationStore, needed: str) -> None:
 class StoreAdapter:
     """Calls the functions of one keyspace, from one start of a service to its stop. Use it from one event loop."""
 
-    def __init__(self, keyspace: str, store: ApplicationStore) -> None:
+    def __init__(self, keyspace: str, store: ApplicationStore, get_endpoint: Callable[[], str] = str) -> None:
         self.keyspace: Final = keyspace
-        self._functions, self._running_drops = store._functions, store._running_drops  # noqa: SLF001 - as above
+        self._functions = store._functions  # noqa: SLF001 - they are not public
+        self._get_endpoint = get_endpoint
         self.can_drop: Final = "drop" in self._functions
         self._scan: Callable[[], Any] = self._functions["scan"]
         self._write_lock = asyncio.Lock()
@@ -200,7 +201,7 @@ class StoreAdapter:
                 for batch in _encode_batches(rows, count_rows):
                     handle_batch(batch)
 
-        while self._running_drops:
+        while _running_drops and (self._get_endpoint(), self.keyspace) in _running_drops:
             await asyncio.sleep(_DROP_POLL_SECONDS)
             count_rows(0)  # This ends a scan that is no longer needed.
         try:
@@ -233,16 +234,17 @@ class StoreAdapter:
 
     async def drop(self, rows: Sequence[SpoolRow], check_turn: Callable[[], None]) -> None:
         """Pass rows to ``drop`` unless ``check_turn`` raises ``StoreError``. Raise that too if ``drop`` fails."""
+        identity = self._get_endpoint(), self.keyspace
 
         @contextmanager
         def block_scans() -> Iterator[None]:
             # This precedes the check. A later repair therefore either sees the call, or has made the check fail.
-            self._running_drops.append(None)
+            _running_drops.append(identity)
             try:
                 check_turn()
                 yield
             finally:
-                self._running_drops.pop()
+                _running_drops.remove(identity)
 
         try:
             # The call itself has no deadline. A cancelled one may still commit, after scans have been let in again.

@@ -118,7 +118,7 @@ async def test_scan_waits_for_a_drop_whose_thread_has_outlasted_its_service(endp
             assert await asyncio.to_thread(has_started.wait, 60)
         await asyncio.gather(first, return_exceptions=True)
         owners.append(a)
-        async with serve(store, a) as service:
+        async with serve(ApplicationStore(rows.copy, rows.extend), a) as service:
             async for update in service.repair("kv"):
                 if "Scanning" in update.message:
                     asyncio.get_running_loop().call_later(0.2, may_end.set)

@@ -47,7 +47,7 @@ async def tolerate_absent_rows(store: ScannedStore, count_rows: Any, **_: bool) 
 
 async def scan_during_drop(calls: StoreAdapter, *arguments: Any) -> None:
     unguarded = copy(calls)
-    unguarded._running_drops = []
+    unguarded._get_endpoint = str
     await scan(unguarded, *arguments)
 
 
