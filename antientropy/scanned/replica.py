@@ -56,6 +56,7 @@ class ScannedReplica(BaseReplica):
     async def prepare(self, lease: Lease, count_rows: Callable[[int], None]) -> None:
         """Replace the copy and the index with the application's current rows."""
         async with lease:
+            await self._install_in_worker(None)  # Two copies would take twice the memory and disk.
             spool = await self.store.copy_rows(count_rows)
             try:
                 await self._install_in_worker(spool)
@@ -82,6 +83,7 @@ class ScannedReplica(BaseReplica):
 
     async def release(self, lease: Lease) -> None:
         """Delete the copy and the index."""
+        self.store.discard_unchecked_rows()
         if self.is_ready:
             async with lease:
                 await self._install_in_worker(None)

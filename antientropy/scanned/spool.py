@@ -78,7 +78,8 @@ class Spool:
     def __init__(self) -> None:
         self.parts: list[Entries] = []
         self.size_bytes = 0
-        self._unsorted: list[Entries] = []
+        self._unsorted = bytearray()
+        """The added entries. One buffer grows and is sorted in place, whereas joining many would copy them."""
         self._file_lock = threading.Lock()
         with _translate_errors():
             self._file = TemporaryFile(buffering=0)  # noqa: SIM115 - it lives until close()
@@ -93,13 +94,15 @@ class Spool:
         keys, versions, values = rows[0], np.array(rows[1], np.uint64), rows[2]
         tokens = np.fromiter(map(hashing.token_of, keys), np.uint64)
         digests = hashing.row_digests(keys, versions, np.fromiter(map(not_, values), np.bool_), values)
-        self._unsorted.append(self._append(RowBatch(keys, values, RowDigests(tokens, versions, digests))))
+        self._unsorted += self._append(RowBatch(keys, values, RowDigests(tokens, versions, digests))).tobytes()
 
     def sort(self) -> bytes | None:
         """Make the added rows readable. Return a key that occurs twice, if there is one."""
-        entries = np.concatenate([np.empty((0, _ENTRY_COLUMNS), np.uint64), *self._unsorted])
-        self._unsorted = []
-        entries = entries.take(np.argsort(entries[:, _TOKEN]), axis=0)
+        entries, self._unsorted = np.frombuffer(self._unsorted, np.uint64).reshape(-1, _ENTRY_COLUMNS), bytearray()
+        order = np.argsort(entries[:, _TOKEN])
+        for column in entries.T:
+            column[:] = column[order]
+        del order
         tokens = entries[:, _TOKEN]
         boundaries = np.arange(1, 1 << _PART_BITS, dtype=np.uint64) << np.uint64(_PART_SHIFT)
         self.parts = np.split(entries, tokens.searchsorted(boundaries))

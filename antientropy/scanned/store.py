@@ -165,9 +165,12 @@ class ScannedStore:
                 self._spool.close()
             self._spool, self.counts = spool, MergeCounts()
             self._failing_since, self._logged_count = math.inf, 0
-            # Missing rows have been reported, and the new copy no longer claims to have them.
-            if spool is None or self._has_failed_check:
-                self._unchecked, self._has_failed_check = [], False
+            if self._has_failed_check:  # The missing rows have been reported, and the new copy does not claim them.
+                self.discard_unchecked_rows()
+
+    def discard_unchecked_rows(self) -> None:
+        """Omit the rows that have been merged so far from the next check."""
+        self._unchecked, self._has_failed_check = [], False
 
     async def check_merged_rows(self, count_rows: Callable[[int], None], *, needs_all: bool = False) -> None:
         """Scan again if rows were merged, and raise ``StoreError`` unless that shows that ``merge`` works."""

@@ -20,9 +20,11 @@ class Environment:
         wall_clock: A function that returns the member's time in seconds since the epoch. It may be virtual.
         locate: A function that returns the path to use for one of the application's. Only a sandbox changes it.
         is_searching: A function that returns True while the member may have yet to learn of others that are running.
+        is_stop_interrupted: A function that returns True once the application has given up waiting for the stop.
     """
 
     memory_network: MemoryNetwork | None
     wall_clock: Callable[[], float]
     locate: Callable[[Path], Path]
     is_searching: Callable[[], bool]
+    is_stop_interrupted: Callable[[], bool]

@@ -47,6 +47,8 @@ class Instance:
         self.stage = Stage.NEW
         self.is_exiting = False
         """Whether the exit of the interpreter has stopped this instance."""
+        self.is_stop_interrupted = False
+        """Whether a call of :meth:`stop` has been cancelled, as by a second Ctrl-C. Attachments should then hurry."""
         self.runner = runner
         self.calls = DirectCalls(runner, registrations, lambda: self._application_loop or get_handler_loop())
         self.attachments = Attachments(runner, loop, self.calls, registrations.attachments)
@@ -123,7 +125,11 @@ class Instance:
         if self.stage is not Stage.NEW:
             self._begin_stop()
             self.task_jobs.exempt_caller()
-            await asyncio.shield(self._stop())
+            try:
+                await asyncio.shield(self._stop())
+            except asyncio.CancelledError:
+                self.is_stop_interrupted = True
+                raise
 
     async def _stop(self) -> None:
         try:

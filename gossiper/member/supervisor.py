@@ -90,7 +90,11 @@ class Supervisor:
             if isinstance(self._transport, MemoryTransport):
                 network = self._transport.network
         return Environment(
-            network, lambda: self._clock().wall, self._locate, lambda: self.current.runner.engine.lifecycle.is_searching
+            network,
+            lambda: self._clock().wall,
+            self._locate,
+            lambda: self.current.runner.engine.lifecycle.is_searching,
+            lambda: self.current.is_stop_interrupted,
         )
 
     def _build_instance(self, config: GossipConfig) -> Instance:

@@ -35,6 +35,8 @@ class Receipt:
 
     row_count: int
     merged_counts: Counter[str] = field(default_factory=Counter)
+    rejection: str = ""
+    """The last failure of another store's ``merge`` for a call with one of the rows."""
 
     @property
     def store_count(self) -> int:

@@ -1,0 +1,157 @@
+"""Runs the parts of one keyspace's replicator, from a start of its member to the stop.
+
+A stop has these steps:
+
+1. The member confirms no further push, takes nothing over, and ends its own repairs, which would delay the handover.
+2. All keyspaces hand over together. A slow one would otherwise use up the time of the others.
+3. The remaining pushes get what is left of the grace period.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from antientropy.gossip import wait_for_join
+from antientropy.replicator.calls import PushReceiver, build_handler_name
+from antientropy.replicator.copying import Copier
+from antientropy.replicator.core.handover import must_hand_over
+from antientropy.replicator.core.outbox import Entry
+from antientropy.replicator.filling import Filler
+from antientropy.replicator.handover import FLUSH_SECONDS, Handover, Successor
+from antientropy.replicator.pushes import PushSender, RowQueue
+from antientropy.replicator.replicas import Stores, has_stopped
+from antientropy.replicator.service import ReplicatorService
+from antientropy.replicator.status import SharedStatus
+from antientropy.replicator.triggers import RepairTriggers
+from gossiper import AsyncGossiper
+from peerkit.logs import get_logger
+from peerkit.metrics import Sample
+
+logger = get_logger(__name__)
+
+
+class Runner:
+    """Starts with its creation, and must be ended with :meth:`stop`. The settings are those of ``Replicator``."""
+
+    def __init__(
+        self,
+        member: AsyncGossiper,
+        service: ReplicatorService,
+        keyspace: str,
+        written: RowQueue,
+        *,
+        interval_seconds: float | None,
+        serve_stale: bool,
+        hand_over: bool,
+    ) -> None:
+        self._member, self._service, self._keyspace, self._written = member, service, keyspace, written
+        self._hands_over = hand_over and interval_seconds is not None
+        self._is_handed_over = False
+        self._shared = service.statuses[keyspace] = SharedStatus(
+            member, keyspace, interval_seconds, member.environment.wall_clock
+        )
+        self._application = service.get_replica(keyspace).application
+        self.sender: Final = PushSender(keyspace, written, self._shared, service.metrics)
+        self._receiver, self._stopped = PushReceiver(self._application), asyncio.Event()
+        copier = Copier(service, keyspace, self._push)
+        # This precedes the task, so that the member is not ready for a moment before its store is filled.
+        self._filler = Filler(service, keyspace, copier, serve_stale=serve_stale)
+        self._successor = Successor(member, keyspace, copier)
+        if interval_seconds is None:
+            self._filler.close()
+            self._successor.close()
+        self._remove_gauges = service.metrics.add_source(self._collect_gauges)
+        member.handler(build_handler_name(keyspace, "describe"))(self._describe)
+        member.handler(build_handler_name(keyspace, "push"))(self._receiver)
+        service.handovers.append(self._hand_over)
+        self._stopping_since: float | None = None
+        self._repair_tasks: list[asyncio.Task[None]] = []
+        self._task = asyncio.create_task(self._log_errors(self._replicate), name=f"replicator {keyspace}")
+
+    def _push(self, entries: list[Entry]) -> None:
+        self._written.add(entries)
+        self.sender.wake()
+
+    async def _describe(self, endpoint: str, generation: int, push_id: int) -> dict[str, Any]:
+        description = self._filler.describe()._replace(
+            knows_caller=self.sender.has_target((generation, endpoint)), is_merging=push_id in self._receiver.push_ids
+        )
+        return description._asdict()
+
+    def _collect_gauges(self) -> list[Sample]:
+        labels = (("keyspace", self._keyspace),)  # A label for each store would add series with every rollout.
+        return [
+            Sample("antientropy_replicator_unrepaired_seconds", self._shared.measure_unrepaired_seconds(), labels),
+            Sample("antientropy_replicator_repair_failing", float(self._shared.is_failing), labels),
+            Sample("antientropy_replicator_copy_failing", float(self._filler.is_failing), labels),
+            Sample("antientropy_replicator_pending_rows", self.sender.count_pending_rows(), labels),
+        ]
+
+    async def _replicate(self) -> None:
+        await wait_for_join(self._member)
+        self._shared.load()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.sender.follow_members())
+            tasks.create_task(self._shared.follow_members())
+            tasks.create_task(self._shared.publish_changes())
+            if self._shared.interval_seconds is not None and self._stopping_since is None:
+                self._repair_tasks = [tasks.create_task(self._filler.run()), tasks.create_task(self._start_repairs())]
+
+    async def _start_repairs(self) -> None:
+        await self._filler.closed.wait()
+        repair = partial(self._service.repair, self._keyspace)
+        await RepairTriggers(self._member, self._keyspace, self._shared, repair).run()
+
+    async def _log_errors(self, work: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await work()
+        except Exception:
+            if self._member.info().gossip_active:  # Otherwise the member has stopped, and its attachments stop next.
+                logger.exception(
+                    "internal_error: the replicator no longer fills or repairs its store; restart the process"
+                )
+
+    async def _hand_over(self) -> None:
+        member, stores = self._member, Stores(self._member, self._keyspace)
+        self._stopping_since, self._receiver.stopped = asyncio.get_running_loop().time(), self._stopped
+        self._successor.close()
+        for task in self._repair_tasks:
+            task.cancel()
+        if not (self._hands_over and member.has_joined) or not must_hand_over(
+            was_ready=self._filler.closed.is_set(),
+            has_pushed=self._written.push_count > 0,
+            was_asked=self._successor.was_asked,
+            has_filled_peer=bool(stores.list_filled_peers()),
+        ):
+            return
+        if member.info().gossip_active:
+            self._is_handed_over = await Handover(self._keyspace, self._shared, self.sender).run()
+        elif (view := member.member(member.endpoint)) and has_stopped(view) and stores.list_peers():
+            message = "keyspace %s: no handover follows a drain or a leave, so rows may be lost if they are not durable"
+            logger.warning(message, self._keyspace)
+
+    async def stop(self) -> None:
+        """Hand over all keyspaces of the member unless that has been done, and end the tasks of this one."""
+        member, grace_seconds = self._member, self._member.config.shutdown_grace_seconds
+        handovers = self._service.handovers.copy()
+        self._service.handovers.clear()
+        try:
+            await asyncio.gather(*map(self._log_errors, handovers))
+        finally:
+            self._stopped.set()
+            self._remove_gauges()
+            member.remove_handler(build_handler_name(self._keyspace, "push"))
+            now = asyncio.get_running_loop().time()
+            seconds = max((self._stopping_since or now) + grace_seconds - now, min(FLUSH_SECONDS, grace_seconds))
+            await asyncio.gather(
+                self.sender.stop(seconds, is_handed_over=self._is_handed_over), self._application.stop(grace_seconds)
+            )
+            member.remove_handler(build_handler_name(self._keyspace, "describe"))
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+            self._filler.close()
+            if self._shared.status.is_requested:  # The others must learn of a miss, because this member cannot repair.
+                await self._shared.publish()
