@@ -102,6 +102,11 @@ class Member:
         return self.values.get("HOST_ID")
 
     @property
+    def has_replicator(self) -> bool:
+        """Whether the member serves the store of a ``Replicator``."""
+        return any(key.startswith(_REPLICA_KEY_PREFIX) for key in self.values)
+
+    @property
     def stores(self) -> dict[str, str]:
         """The name of the store that the member serves, by keyspace. Stores without a name are omitted."""
         offers = [value.partition(",") for key, value in self.values.items() if key.startswith(_REPLICA_KEY_PREFIX)]

@@ -186,6 +186,8 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
             options.show({"endpoint": response.endpoint, "changed": response.changed}, text)
             return
         if node.describe_ring() is None:
+            for warning in _warn_of_skipped_handover(node):
+                click.echo(f"nodetool: warning: {warning}", err=True)
             response = node.execute("Leave", _CONFIRMATION_SECONDS, timeout_seconds=_CONFIRMATION_SECONDS)
         else:
             continuation = "the decommission continues; run the command again to follow it, or with --cancel to stop it"
@@ -330,6 +332,14 @@ def _find_unusable_stores(node: NodeClient) -> set[str]:
     }
 
 
+def _warn_of_skipped_handover(node: NodeClient) -> list[str]:
+    """Return a warning if the node has a ``Replicator``, whose handover needs gossip."""
+    view = node.query("GetClusterView")
+    if not any(member.has_replicator for member in list_members(view) if member.endpoint == view.local_endpoint):
+        return []
+    return ["this node's Replicator now hands no rows over when it stops; rows that only its store has may be lost"]
+
+
 def _check_drain(node: NodeClient) -> list[str]:
     """Return the warnings about stopping a node. Like Ceph's ``ok-to-stop``, this is advice and takes no lock.
 
@@ -359,14 +369,18 @@ def drain(options: Options, *, force: bool) -> None:
     """Stop serving clients and gossiping.
 
     Use this before an upgrade. To resume service, restart the node's process. A kvstore node is not drained, and the
-    exit status is 1, if a partition would lose its quorum at a replication factor of three or more.
+    exit status is 1, if a partition would lose its quorum at a replication factor of three or more. Do not drain a
+    member with a Replicator: stop it, so that it hands its rows over.
     """
     with connect(options, must_be_unique=True) as node:
         warnings = [] if force else _check_drain(node)
+        handover_warnings = _warn_of_skipped_handover(node)
         response = node.execute("Drain")
+    warnings += handover_warnings
     for warning in warnings:
         click.echo(f"nodetool: warning: {warning}", err=True)
-    text = f"Drained {escape_unprintable(response.endpoint)}; its process can now be stopped"
+    advice = "" if handover_warnings else "; its process can now be stopped"
+    text = f"Drained {escape_unprintable(response.endpoint)}{advice}"
     options.show({"endpoint": response.endpoint, "gossip_active": False, "warnings": warnings}, text)
 
 

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import tracemalloc
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -126,7 +127,9 @@ def test_store_that_is_down_is_skipped_without_a_warning(absence: str) -> None:
 
 
 @pytest.mark.slow
-def test_stop_delivers_what_is_queued() -> None:
+def test_stop_delivers_what_is_queued(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Store, "replicator_type", staticmethod(partial(AsyncReplicator, hand_over=False)))
+
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, b, c = await start_settled(cluster, 3)

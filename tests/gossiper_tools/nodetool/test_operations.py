@@ -117,8 +117,8 @@ async def test_decommission_reports_how_many_peers_confirmed(run: Run) -> None:
     result = await run(node, "decommission")
     assert (result.status, result.err) == (0, "")
     assert "2 of 2" in result.out
-    assert node.requests == [pb.LeaveRequest(timeout_seconds=10.0)]
-    assert 10.0 < node.deadlines_seconds[0] < 21.0, "the deadline must be the node's wait plus nodetool's timeout"
+    assert node.requests == [pb.GetClusterViewRequest(), pb.LeaveRequest(timeout_seconds=10.0)]
+    assert 10.0 < node.deadlines_seconds[-1] < 21.0, "the deadline must be the node's wait plus nodetool's timeout"
 
 
 async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) -> None:

@@ -1,0 +1,304 @@
+"""Tests of a store that stops cleanly, and of one that returns, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import pytest
+from commands import run_nodetool
+from replicated_dicts import HOUR, SlowStore, Store, count_scans, fail, in_cluster, number_rows
+
+from antientropy import AsyncReplicator
+from antientropy.replicator import pushes
+from antientropy.scanned.spool import Spool
+from gossiper import AsyncGossiper, GossipConfig
+from gossiper.testing import MemoryCluster
+
+ROWS = number_rows(30)
+UNPUSHED = {"unpushed": (1, "v")}
+WARNING = "no other store has taken over"
+
+
+async def start(cluster: MemoryCluster, count: int, *, workers: int = 1, **settings: Any) -> list[SlowStore]:
+    """Start equal stores, and wait until the repairs of their start are over."""
+    stores = [SlowStore(ROWS, HOUR, name=f"db{number}" if workers > 1 else None) for number in range(count)]
+    for store in stores * workers:
+        store.replicator_type = partial(AsyncReplicator, **settings)
+        await cluster.start_node(setup=store.attach)
+    await asyncio.sleep(70)
+    for store in stores:
+        store.scanned_at.clear()
+    return stores
+
+
+async def time_stop(cluster: MemoryCluster, *members: AsyncGossiper) -> float:
+    """Stop members together, and return the virtual time that this has taken."""
+    started_at = asyncio.get_running_loop().time()
+    await asyncio.gather(*map(cluster.stop, members))
+    return asyncio.get_running_loop().time() - started_at
+
+
+def test_equal_stores_hand_over_with_one_scan_each_and_no_repair(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores = await start(cluster, 3)
+        assert await time_stop(cluster, stores[0].member) < 1
+        await asyncio.sleep(70)
+        assert (count_scans(stores), caplog.text) == (2, "")
+
+
+@pytest.mark.parametrize("hand_over", [True, False])
+def test_rows_that_were_taken_over_reach_every_store(hand_over: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, *others = await start(cluster, 3, hand_over=hand_over)
+        old.rows |= UNPUSHED
+        await cluster.stop(old.member)
+        assert sum("unpushed" in store.rows for store in others) == hand_over
+        await asyncio.sleep(70)
+        assert [store.rows == old.rows for store in others] == [hand_over] * 2
+
+
+@pytest.mark.parametrize(("has_miss", "seconds"), [(False, 5), (True, 20)])
+def test_slow_copy_ends_at_the_deadline_and_causes_a_repair(
+    has_miss: bool, seconds: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, second, third = await start(cluster, 3)
+        if has_miss:
+            second.merge = fail
+            old.put("missed")
+            await asyncio.sleep(4)
+            second.merge = second.store_rows  # The push arrives during the stop, which must not shorten the wait.
+        old.scan_seconds = 100
+        assert seconds <= await time_stop(cluster, old.member) < seconds + 3
+        assert caplog.text.count(WARNING) == 1
+        third.rows |= UNPUSHED
+        await asyncio.sleep(70)
+        assert second.rows == third.rows
+
+
+def test_stores_that_stop_together_hand_over_to_the_one_that_stays() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        last, *old = await start(cluster, 4)
+        for number, store in enumerate(old):
+            store.rows[f"unpushed{number}"], store.scan_seconds = (1, "v"), 0.5
+        await time_stop(cluster, *(store.member for store in old))
+        assert len(last.rows) == len(ROWS) + 3
+
+
+def test_successor_that_starts_to_stop_refuses() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, *others = await start(cluster, 3)
+        old.rows, old.scan_seconds = ROWS | UNPUSHED, 1
+        stop = asyncio.create_task(cluster.stop(old.member))
+        await cluster.wait_until(lambda: bool(count_scans(others)))
+        first, last = sorted(others, key=lambda store: not store.scanned_at)
+        await asyncio.gather(stop, cluster.stop(first.member))
+        assert last.rows == old.rows
+
+
+def test_worker_hands_over_without_a_copy_and_workers_that_stop_together_share_one() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, other = await start(cluster, 2, workers=4)
+        first, *rest = old.replicators
+        old.rows, old.scan_seconds = ROWS | UNPUSHED, 0.2
+        await cluster.stop(first)
+        assert not count_scans([old, other])
+        await time_stop(cluster, *rest)
+        assert other.rows == old.rows
+        assert len(old.scanned_at) <= 2
+
+
+def test_keyspaces_hand_over_together() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, new = ([SlowStore(ROWS, HOUR, keyspace) for keyspace in "ab"] for _ in range(2))
+        for stores in old, new:
+            await cluster.start_node(setup=lambda member, stores=stores: [store.attach(member) for store in stores])  # type: ignore[misc]
+        await asyncio.sleep(70)
+        for store in old:
+            store.rows, store.scan_seconds = ROWS | UNPUSHED, 4
+        assert await time_stop(cluster, old[0].member) < 5
+        assert [store.rows for store in new] == [ROWS | UNPUSHED] * 2
+
+
+def test_rows_that_overflow_the_queue_during_the_copy_are_copied_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pushes, "QUEUED_BYTES_MAX", 1_000)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, new = await start(cluster, 2)
+        old.scan_seconds = 1
+        stop = asyncio.create_task(cluster.stop(old.member))
+        await cluster.wait_until(lambda: bool(old.scanned_at))
+        for number in range(50):
+            old.put(f"late{number}")
+        await stop
+        assert new.rows == old.rows
+
+
+def test_member_that_is_stopping_confirms_no_push() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, writer = await start(cluster, 2)
+        old.scan_seconds = 4
+        stop = asyncio.create_task(cluster.stop(old.member))
+        await cluster.wait_until(lambda: bool(old.scanned_at))
+        with pytest.raises(TimeoutError):
+            await writer.replicator.deliver([("late", 1, "v")], timeout_seconds=1)
+        await stop
+
+
+@pytest.mark.parametrize("has_pushed", [False, True])
+def test_store_that_was_never_ready_hands_over_only_if_it_has_pushed(has_pushed: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (source,) = await start(cluster, 1)
+        wrong = SlowStore(UNPUSHED, HOUR)
+        wrong.scan_seconds = 2
+        start_task = asyncio.create_task(cluster.start_node(setup=wrong.attach, wait=False))
+        await cluster.wait_until(lambda: bool(wrong.scanned_at))
+        if has_pushed:
+            wrong.put("pushed")
+        await wrong.member.stop()
+        await asyncio.gather(start_task, asyncio.sleep(10), return_exceptions=True)
+        assert ("unpushed" in source.rows) == has_pushed
+
+
+def test_failed_scan_is_tried_only_once(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, *_ = await start(cluster, 4)
+        old.scan = fail
+        await cluster.stop(old.member)
+        assert (len(old.scanned_at), WARNING in caplog.text) == (1, True)
+
+
+def test_next_store_is_asked_if_one_rejects_the_rows(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, *others = await start(cluster, 3)
+        old.rows |= UNPUSHED
+        failed: list[Store] = []
+
+        def fail_on_first_store(store: Store, rows: Any) -> None:
+            failed.append(store)
+            (fail if store is failed[0] else store.store_rows)(rows)
+
+        for store in others:
+            store.merge = partial(fail_on_first_store, store)
+        await cluster.stop(old.member)
+        assert (sum(store.rows == old.rows for store in others), WARNING in caplog.text) == (1, False)
+
+
+def test_last_store_does_not_wait_and_warns_only_if_it_had_peers(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (alone,) = await start(cluster, 1)
+        assert (await time_stop(cluster, alone.member) < 1, caplog.text) == (True, "")
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        first, last = await start(cluster, 2)
+        await cluster.stop(first.member)
+        assert (await time_stop(cluster, last.member) < 1, caplog.text.count(WARNING)) == (True, 1)
+
+
+def test_interrupted_stop_ends_the_handover_and_is_announced(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, other = await start(cluster, 2)
+        old.scan_seconds, endpoint = 100, old.member.endpoint
+        with suppress(TimeoutError):
+            await asyncio.wait_for(old.member.stop(), 1)
+        await asyncio.sleep(2)
+        view = other.member.member(endpoint)
+        assert (view and view.status, "interrupted" in caplog.text) == ("shutdown", True)
+
+
+def test_stop_after_a_leave_warns(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, _ = await start(cluster, 2)
+        await old.member.leave()
+        await cluster.stop(old.member)
+        assert "no handover" in caplog.text
+
+
+@pytest.mark.parametrize("count", [3, 6])
+def test_restart_that_missed_writes_takes_three_scans_and_forwards_its_own_rows(count: int) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores = returning, writer, *_ = await start(cluster, count, hand_over=False)
+        await cluster.stop(returning.member)
+        for number in range(10):
+            writer.put(f"missed{number}")
+        await asyncio.sleep(10)
+        await cluster.restart(returning.member)
+        await asyncio.sleep(70)
+        assert (count_scans(stores), returning.rows) == (3, writer.rows)
+        await cluster.stop(returning.member)
+        returning.rows |= UNPUSHED
+        await cluster.restart(returning.member)
+        await asyncio.sleep(70)
+        assert (count_scans(stores), all(store.rows == returning.rows for store in stores)) == (6, True)
+
+
+def test_store_is_not_ready_with_a_copy_of_an_empty_founder() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        founder, late, new = Store({}, HOUR), Store(ROWS, HOUR), Store({}, HOUR)
+        await cluster.start_node(setup=founder.attach)
+        late.scan = fail
+        asyncio.get_running_loop().call_later(5, setattr, late, "scan", late.list_rows)
+        await cluster.start_node(setup=late.attach)
+        await cluster.wait_until(late.is_ready)
+        await cluster.start_node(setup=new.attach)
+        await cluster.wait_until(new.is_ready)
+        assert new.rows == ROWS
+
+
+def test_scan_deletes_the_previous_copy_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    spools: list[Spool] = []
+    create = Spool.__init__
+
+    def check_and_create(spool: Spool) -> None:
+        assert all(other._file.closed for other in spools)
+        create(spool)
+        spools.append(spool)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (store,) = await start(cluster, 1)
+        monkeypatch.setattr(Spool, "__init__", check_and_create)
+        await store.repair()
+        await store.repair()
+        assert len(spools) == 2
+
+
+def test_deliver_names_a_rejection() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        writer, other = await start(cluster, 2)
+        other.merge = fail
+        with pytest.raises(TimeoutError, match=r"rejected.*outage"):
+            await writer.replicator.deliver([("key", 1, "v")])
+
+
+@pytest.mark.parametrize("command", ["drain", "decommission"])
+async def test_nodetool_does_not_suggest_that_the_rows_are_safe(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    member = AsyncGossiper(GossipConfig.local())
+    AsyncReplicator(member, "kv", list, print)
+    async with member:
+        result = await run_nodetool(capsys, "-h", member.endpoint, command)
+    assert (result.status, "may be lost" in result.err, "can now be stopped" in result.out) == (0, True, False)
