@@ -10,12 +10,12 @@ import logging
 import re
 import socket
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import click
 import sqlalchemy as sa
@@ -56,9 +56,7 @@ class Raw(sa.types.UserDefinedType[Any]):  # SQLAlchemy's types round long numbe
     cache_ok = True
 
 
-class Field:
-    """Converts the values of one column to JSON values that are the same in both databases, and back."""
-
+class Field:  # Converts the values of one column to JSON values that are the same in both databases, and back.
     def __init__(self, column: sa.Column[Any], dialect: str) -> None:
         kinds = [kind for kind, types in KINDS.items() if isinstance(column.type, types)]
         if not kinds or isinstance(column.type, sa.Enum):
@@ -196,8 +194,7 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
         while tenure.is_active:
             started_at, is_recent = datetime.now(UTC), raw.c.updated_at > version.decode((since - EPOCH) // MICROSECOND)
             try:
-                query = sa.select(raw.c.id, version.selection).where(is_recent)
-                writes = [tuple(record) for record in fetch(query, are_rows=False)]
+                writes = [*map(tuple, fetch(sa.select(raw.c.id, version.selection).where(is_recent), are_rows=False))]
                 keys = [write[0] for write in writes if write not in pushed and write not in merged]
                 for start in range(0, len(keys), PAGE_ROWS):
                     push_page(keys[start : start + PAGE_ROWS])
@@ -208,7 +205,8 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
             tenure.sleep(0.2 if len(pushed) < 10 * PAGE_ROWS else 1)  # Each poll lists all recent keys.
 
     if engine.name == "sqlite":
-        fetch(sa.text("PRAGMA journal_mode = WAL"), are_rows=False)  # Otherwise readers and writers block each other.
+        with suppress(sa.exc.OperationalError):  # This fails while another worker starts, which then sets the mode.
+            fetch(sa.text("PRAGMA journal_mode = WAL"), are_rows=False)  # Otherwise readers block writers.
         for _, name, declared, *_ in fetch(sa.text(f"PRAGMA table_info({table.name!r})"), are_rows=False):
             if f"{name}:decimal" in fields and declared[:3].upper() not in {"NUM", "DEC"}:  # SQLAlchemy has guessed.
                 raise ValueError(f"cannot replicate {table.name}.{name}: its type {declared} is not supported")
@@ -219,13 +217,12 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
 
 
 def build_store_name(url: sa.URL) -> str:
-    """Name a database, without its password. Two databases with the same name would never be compared."""
+    """Name a database, without its password. Add an ID as `main` does, because host names can be equal."""
     if url.get_backend_name() == "sqlite":
         return f"{socket.gethostname()}:{Path(url.database or '').resolve()}"
     host, port = str(url.query.get("host", url.host or "")), url.query.get("port", url.port or 5432)
-    if "." not in host or host.startswith(("127.", "/")):  # On another machine, "localhost" is another server.
-        host = f"{socket.gethostname()}:{host}"
-    return f"{host}:{port}/{url.database}"
+    is_local = "." not in host or host.startswith(("127.", "/"))  # On another machine, "localhost" is another server.
+    return (f"{socket.gethostname()}:" if is_local else "") + f"{host}:{port}/{url.database}"
 
 
 @click.command()
@@ -233,9 +230,12 @@ def build_store_name(url: sa.URL) -> str:
 @click.option("--serve-stale", is_flag=True, help="Be ready even if the copy fails. Only for a durable database.")
 def main(url: str, *, serve_stale: bool) -> None:
     engine = sa.create_engine(url, pool_pre_ping=True)
-    notes.create(engine, checkfirst=True)
-    table = sa.Table("notes", sa.MetaData(), autoload_with=engine)  # An existing table may differ from the above.
-    g, store = Gossiper("tables"), build_store_name(engine.url)
+    with begin_transaction(engine) as db:  # Workers that start together take turns, and read the same random ID.
+        db.exec_driver_sql("BEGIN IMMEDIATE" if engine.name == "sqlite" else "SELECT pg_advisory_xact_lock(7000)")
+        notes.create(db, checkfirst=True)
+        db.exec_driver_sql(f"CREATE TABLE IF NOT EXISTS store_id AS SELECT '{uuid4().hex[:8]}' AS id")
+        store = f"{build_store_name(engine.url)}:{db.scalar(sa.text('SELECT id FROM store_id'))}"
+    g, table = Gossiper("tables"), sa.Table("notes", sa.MetaData(), autoload_with=engine)  # An old table may differ.
     try:
         replicate_table(g, engine, table, store=store, serve_stale=serve_stale)
     except ValueError as error:

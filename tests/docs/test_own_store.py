@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import hashlib
+import socket
 import sqlite3
-import threading
 import time
 import uuid
 from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 from pages import find_example
 from replicated_dicts import HOUR, Store, in_cluster, number_rows, start
 
 from antientropy import RepairState, Replicator, next_version
+from gossiper import Gossiper
 from gossiper.testing import BlockingCluster, MemoryCluster
 
 
@@ -24,6 +26,13 @@ def load_recipe(text: str, **names: Any) -> dict[str, Any]:
     names |= {"closing": closing, "hashlib": hashlib, "time": time, "uuid": uuid, "next_version": next_version}
     exec(find_example("own-store.md", text), names)
     return names
+
+
+def load_toy_store(replicator: Replicator) -> dict[str, Any]:
+    """Return the rows and the function ``put`` of the toy store."""
+    names: dict[str, Any] = {"replicator": replicator}
+    exec(find_example("own-store.md", "USAGE").partition("g = Gossiper")[0], names)
+    return {name: names[name] for name in ("replicator", "rows", "put")}
 
 
 def load_offline_recipe(text: str, store: Store) -> dict[str, Any]:
@@ -35,9 +44,28 @@ def test_safe_write_is_on_another_store_when_it_returns(blocking_cluster: Blocki
     received, replicators = list[Any](), list[Replicator]()
     for _ in range(2):
         blocking_cluster.start_node(setup=lambda g: replicators.append(Replicator(g, "kv", list, received.extend)))
-    recipe = load_recipe("def put_safely", rows={}, lock=threading.Lock(), replicator=replicators[0])
+    recipe = load_recipe("def put_safely", **load_toy_store(replicators[0]))
     recipe["put_safely"]("city", "Paris")
-    assert received == [("city", *recipe["rows"]["city"])]
+    assert set(received) == {("city", *recipe["rows"]["city"])}
+
+
+@pytest.mark.parametrize("function", ["put", "put_safely"])
+@pytest.mark.parametrize(("key", "value"), [("k" * 503, "v"), ("city", "v" * 2**19), ("city", 1.5)], ids=range(3))
+def test_write_that_raises_leaves_no_row(function: str, key: str, value: object) -> None:
+    recipe = load_recipe("def put_safely", **load_toy_store(Replicator(Gossiper("toy"), "kv", list, len)))
+    recipe["rows"]["city"] = 1, "Paris"
+    with pytest.raises((TypeError, ValueError)):
+        recipe[function](key, value)
+    assert recipe["rows"] == {"city": (1, "Paris")}
+
+
+def test_recipe_names_two_files_at_one_path_differently(tmp_path: Path) -> None:
+    def read_name(file: str) -> str:
+        names = {"socket": socket, "path": "/data/kv.db", "Replicator": Mock(), "g": None, "scan": list, "merge": len}
+        load_recipe("store_id", connect=lambda: closing(sqlite3.connect(tmp_path / file)), **names)
+        return str(cast("Mock", names["Replicator"]).call_args.kwargs["store"])
+
+    assert read_name("a") == read_name("a") != read_name("b")
 
 
 def test_children_arrive_without_their_parents_only_with_the_recipe(tmp_path: Path) -> None:

@@ -68,5 +68,5 @@ def test_store_that_rejects_a_row_is_ready_only_with_the_flag(
         start("new", new_port, *flags)
         eventually(has_tried, "the copy has failed", WAIT_SECONDS)
         (filling,) = query(new_port, "status")["filling_stores"]
-        assert filling["store"].endswith("new")
+        assert f"{tmp_path / 'new'}:" in filling["store"]
         assert query(new_port, "info")["serving"] is bool(flags)

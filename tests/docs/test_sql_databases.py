@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import runpy
+import sqlite3
+import threading
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -128,6 +131,42 @@ def create(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Create]:
 
     with ExitStack() as stack:
         yield create_database
+
+
+def start_together(start: Callable[[], object], constructor: Mock) -> set[str]:
+    """Call ``start`` in six threads at the same time, and return the store names that ``constructor`` has received."""
+    constructor.reset_mock()
+    barrier = threading.Barrier(6, timeout=60)
+    with ThreadPoolExecutor(barrier.parties) as pool:
+        list(pool.map(lambda _: (barrier.wait(), start()), range(barrier.parties)))
+    return {call.kwargs["store"] for call in constructor.call_args_list}
+
+
+@pytest.mark.parametrize("dialect", DIALECTS)
+def test_workers_share_a_name_that_no_other_database_at_their_url_has(create: Create, dialect: str) -> None:
+    names = set[str]()
+    with patch("antientropy.Replicator") as constructor, patch("gossiper.Gossiper"):
+        main = runpy.run_path(str(EXAMPLE))["main"].callback
+    for _ in range(5):
+        with patch("sqlalchemy.create_engine", return_value=create(dialect, "TEXT").engine):
+            (name,) = start_together(lambda: main("", serve_stale=False), constructor)
+            assert start_together(lambda: main("", serve_stale=False), constructor) == {name}
+        names.add(name.rpartition(":")[2])
+    assert len(names) == 5
+
+
+def test_workers_of_the_sqlite_store_share_a_name_that_no_other_file_at_their_path_has(tmp_path: Path) -> None:
+    code, path = (EXAMPLES / "sqlite_store.py").read_text().partition("USAGE =")[0], tmp_path / "a.db"
+    names = set[str]()
+    with patch("antientropy.Replicator") as constructor, patch("gossiper.Gossiper"), patch("sys.argv", ["", str(path)]):
+        for _ in range(20):
+            (name,) = start_together(lambda: exec(code, {}), constructor)
+            assert start_together(lambda: exec(code, {}), constructor) == {name}
+            names.add(name)
+            with closing(sqlite3.connect(path)) as db:
+                assert db.execute("PRAGMA journal_mode").fetchone() == ("wal",)
+            path.unlink()
+    assert len(names) == 20
 
 
 def test_example_stays_short() -> None:

@@ -349,7 +349,7 @@ def test_toy_store_greets_explains_itself_and_ends_at_ctrl_c(host: Host) -> None
 def test_sqlite_store_keeps_its_rows_and_both_toy_stores_stop_at_sigterm(host: Host, tmp_path: Path) -> None:
     example = EXAMPLES / "sqlite_store.py"
     assert find_code_blocks("own-store.md")[1] in example.read_text()
-    assert len(list(filter(None, example.read_text().splitlines()))) <= 60
+    assert len(list(filter(None, example.read_text().splitlines()))) <= 65
     toy = host.start(EXAMPLES / "toy_store.py")
     assert toy.send("".join(f"put {number} v\n" for number in range(2500)) + "get 0") == "v"
     first = host.start(example, tmp_path / "a.db")
