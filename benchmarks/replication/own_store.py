@@ -44,7 +44,9 @@ class Node:
     scan_count = 0
 
     @classmethod
-    def start(cls, path: Path, seeds: list[str], interval_seconds: float | None = None) -> str:
+    def start(
+        cls, path: Path, seeds: list[str], interval_seconds: float | None = None, *, hand_over: bool = True
+    ) -> str:
         """Join the cluster, and return the endpoint."""
 
         def count_and_scan() -> Iterator[Any]:
@@ -59,6 +61,7 @@ class Node:
             lambda rows: merge(path, rows),
             store=path.name,
             interval_seconds=interval_seconds,
+            hand_over=hand_over,
         )
         cls.gossiper.start()
         if seeds:  # The first replica has nobody to wait for.
@@ -74,9 +77,11 @@ class Node:
         return result.statistics
 
     @classmethod
-    def stop(cls) -> None:
-        """Stop the gossiper."""
+    def stop(cls) -> float:
+        """Stop the gossiper, and return how many seconds that took."""
+        started_at = time.monotonic()
         cls.gossiper.stop()
+        return time.monotonic() - started_at
 
 
 def scan(path: Path) -> Iterator[Any]:

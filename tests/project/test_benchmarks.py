@@ -73,9 +73,12 @@ def test_filling_an_empty_replica_is_timed_alone() -> None:
 @pytest.mark.soak
 def test_restart_of_a_store_is_measured() -> None:
     result = run_benchmark("store_restart", "--rows=2000")
-    assert result["scans"] >= 3, "both stores of the copy are scanned, and the merged rows are checked"
-    assert result["disk_megabytes_per_million"] >= 100, "a value has 100 bytes"
-    assert "scaled" in result["markdown"]
+    without, default = result["without_handover"], result["default"]
+    assert without["scans"] >= 3, "both stores of the copy are scanned, and the merged rows are checked"
+    assert default["scans"] >= 5, "the handover scans two stores"
+    assert min(without["disk_bytes_per_row"], default["disk_bytes_per_row"]) >= 100, "a value has 100 bytes"
+    assert result["small"]["stop_seconds"] > 0
+    assert "per row" in result["markdown"]
 
 
 @pytest.mark.soak
