@@ -44,7 +44,7 @@ spec:
     metadata:
       labels: {app: shop, cluster: shop}
     spec:
-      terminationGracePeriodSeconds: 30  # Covers preStop, the last requests and the member's shutdown.
+      terminationGracePeriodSeconds: 35  # 5 for preStop, and 30 for the last requests and a Replicator's handover.
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000

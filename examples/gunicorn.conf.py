@@ -3,6 +3,8 @@
 import importlib
 from typing import Any
 
+graceful_timeout = 30  # Do not shorten this default. A Replicator can need 20 seconds to hand over its rows.
+
 
 def post_worker_init(worker: Any) -> None:
     """Start the module's member `g` after the fork, so that its jobs need not wait for the first request."""

@@ -205,6 +205,14 @@ def test_application_pods_are_restricted_and_need_no_volume() -> None:
         assert container["securityContext"] == {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 
 
+def test_application_has_30_seconds_to_stop() -> None:
+    pod = APPLICATION["Deployment", "shop"]["spec"]["template"]["spec"]
+    hook_seconds = pod["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"]
+    assert pod["terminationGracePeriodSeconds"] - hook_seconds >= 30
+    (docker_seconds,) = re.findall(r"docker run .*--stop-timeout (\d+)", read_page("docker.md"))
+    assert int(docker_seconds) >= 30
+
+
 def test_old_and_new_application_pods_overlap() -> None:
     deployment, peers = APPLICATION["Deployment", "shop"]["spec"], APPLICATION["Service", "shop-peers"]["spec"]
     assert (peers["clusterIP"], peers["publishNotReadyAddresses"]) == ("None", True)
