@@ -397,6 +397,26 @@ def test_overlapping_rollout_keeps_all_rows(host: Host, eventually: Callable[...
     assert sorted(new.scan()) == rows
 
 
+def test_replacing_both_stores_during_a_bulk_write_loses_no_row(host: Host) -> None:
+    def start_ready_stores() -> list[Process]:
+        nodes = [host.start(own_stores.__file__, "dict", "", "automatic") for _ in range(2)]
+        for node in nodes:
+            node.send()
+        wait_until(lambda: all(node.send('["not_ready_reason"]') == '""' for node in nodes))
+        return nodes
+
+    old = start_ready_stores()
+    old[0].write([["first", 1, "v"]])
+    new = start_ready_stores()
+    # Each write overflows the queue of 16 MiB, so its pushes cannot deliver all of it.
+    writes = [[[f"{side}{number:04}", 1, "v" * 10_000] for number in range(2000)] for side in "ab"]
+    for node, rows in zip(old, writes, strict=True):
+        node.write(rows)
+        node.stop()
+    expected = sorted([["first", 1, "v"], *writes[0], *writes[1]])
+    wait_until(lambda: all(sorted(node.scan()) == expected for node in new))
+
+
 def test_killed_writer_loses_no_acknowledged_write(host: Host) -> None:
     (writer, other), _ = host.start_workers("dict", ["", ""])
     rows = [[number, 1, "v"] for number in range(200)]
