@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import socket
 import sqlite3
 import time
 import uuid
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any, cast
 from unittest.mock import Mock
@@ -90,6 +92,25 @@ def test_children_arrive_without_their_parents_only_with_the_recipe(tmp_path: Pa
             b.merge = load_recipe("foreign_keys", connect=connect, UPSERT_IF_NEWER=upsert)["merge"]
             await b.repair()
             assert b.scan() == a.scan()
+
+
+def test_store_that_has_missed_a_swap_of_unique_values_is_ready_once_both_rows_are_deleted() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (source,) = await start(cluster, {"ann": (2, "desk 2"), "bob": (2, "desk 1")}, interval_seconds=HOUR)
+        with closing(sqlite3.connect(":memory:")) as db:
+            db.executescript("""CREATE TABLE kv (key PRIMARY KEY, version, value UNIQUE);
+                INSERT INTO kv VALUES ('ann', 1, 'desk 1'), ('bob', 1, 'desk 2'), ('eve', 1, 'desk 3')""")
+            recipe, store = load_recipe("def connect", Iterator=Iterator, Row=tuple, sqlite3=sqlite3), Store({}, HOUR)
+            recipe["connect"] = lambda: nullcontext(db)
+            store.scan, store.merge = lambda: list(recipe["scan"]()), recipe["merge"]
+            await cluster.start_node(setup=store.attach, wait=False)
+            await asyncio.sleep(120)
+            assert "rejected" in store.member.not_ready_reason()
+            db.executescript("DELETE FROM kv WHERE key IN ('ann', 'bob')")
+            await cluster.wait_until(store.is_ready, timeout_seconds=120)
+            assert store.scan() == sorted(source.list_rows())
+            assert source.rows == {"ann": (2, "desk 2"), "bob": (2, "desk 1"), "eve": (1, "desk 3")}
 
 
 def test_concurrent_increments_and_updates_are_all_kept() -> None:
