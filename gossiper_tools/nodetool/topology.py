@@ -334,7 +334,10 @@ def _find_unusable_stores(node: NodeClient) -> set[str]:
 
 def _warn_of_skipped_handover(node: NodeClient) -> list[str]:
     """Return a warning if the node has a ``Replicator``, whose handover needs gossip."""
-    view = node.query("GetClusterView")
+    try:
+        view = node.query("GetClusterView")
+    except NodetoolError:  # The operation that follows reports what is wrong with the node.
+        return []
     if not any(member.has_replicator for member in list_members(view) if member.endpoint == view.local_endpoint):
         return []
     return ["this node's Replicator now hands no rows over when it stops; rows that only its store has may be lost"]
