@@ -576,7 +576,7 @@ class RepairNode:
 
 def check_service(service: RepairNode) -> RepairNode:
     """Return the argument ``service``, or raise ``TypeError`` unless it is a repair service or stands in for one."""
-    if not hasattr(service, "clock"):
+    if not hasattr(service, "active_repairs"):
         raise TypeError(f"service must be a RepairService, got {type(service).__name__}")
     return service
 

@@ -4,7 +4,8 @@ A stop has these steps:
 
 1. The member confirms no further push, takes nothing over, and ends its own repairs, which would delay the handover.
 2. All keyspaces hand over together. A slow one would otherwise use up the time of the others.
-3. The remaining pushes get what is left of the grace period.
+3. Pushes that were not handed over get what is left of the grace period. The others are soon left to a repair, because
+   a peer that is stopping too would never confirm them.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Runner:
     ) -> None:
         self._member, self._service, self._keyspace, self._written = member, service, keyspace, written
         self._hands_over = hand_over and interval_seconds is not None
-        self._is_handed_over = False
+        self._handed_over_offset = 0
         self._shared = service.statuses[keyspace] = SharedStatus(
             member, keyspace, interval_seconds, member.environment.wall_clock
         )
@@ -111,7 +112,7 @@ class Runner:
         except Exception:
             if self._member.info().gossip_active:  # Otherwise the member has stopped, and its attachments stop next.
                 logger.exception(
-                    "internal_error: the replicator no longer fills or repairs its store; restart the process"
+                    "internal_error: the replicator no longer repairs or hands over its store; restart the process"
                 )
 
     async def _hand_over(self) -> None:
@@ -122,13 +123,14 @@ class Runner:
             task.cancel()
         if not (self._hands_over and member.has_joined) or not must_hand_over(
             was_ready=self._filler.closed.is_set(),
-            has_pushed=self._written.push_count > 0,
+            has_pushed=self.sender.get_offset() > 0,
             was_asked=self._successor.was_asked,
             has_filled_peer=bool(stores.list_filled_peers()),
         ):
             return
         if member.info().gossip_active:
-            self._is_handed_over = await Handover(self._keyspace, self._shared, self.sender).run()
+            await (handover := Handover(self._keyspace, self._shared, self.sender)).run()
+            self._handed_over_offset = handover.offset
         elif (view := member.member(member.endpoint)) and has_stopped(view) and stores.list_peers():
             message = "keyspace %s: no handover follows a drain or a leave, so rows may be lost if they are not durable"
             logger.warning(message, self._keyspace)
@@ -145,9 +147,11 @@ class Runner:
             self._remove_gauges()
             member.remove_handler(build_handler_name(self._keyspace, "push"))
             now = asyncio.get_running_loop().time()
-            seconds = max((self._stopping_since or now) + grace_seconds - now, min(FLUSH_SECONDS, grace_seconds))
+            seconds = min(FLUSH_SECONDS, grace_seconds)
+            if self.sender.get_offset() > self._handed_over_offset:
+                seconds = max(seconds, (self._stopping_since or now) + grace_seconds - now)
             await asyncio.gather(
-                self.sender.stop(seconds, is_handed_over=self._is_handed_over), self._application.stop(grace_seconds)
+                self.sender.stop(seconds, self._handed_over_offset), self._application.stop(grace_seconds)
             )
             member.remove_handler(build_handler_name(self._keyspace, "describe"))
             self._task.cancel()

@@ -284,6 +284,7 @@ class AsyncGossiper(GossiperBase[Awaitable[object]]):
 
         This method waits up to ``shutdown_grace_seconds`` each for running leader jobs, for peers to acknowledge the
         announcement, and for event callbacks. It also stops the attachments (see :meth:`attach`). It is idempotent.
+        A ``Replicator`` first waits up to 20 seconds for its handover, which ends if this call is interrupted.
         If startup is still in progress, :meth:`start` raises ``NotRunningError`` and no announcement is sent.
         A gossiper with its own thread is also stopped at interpreter exit.
 
@@ -740,6 +741,7 @@ class Gossiper(GossiperBase[object]):
 
         This method waits up to ``shutdown_grace_seconds`` each for running leader jobs, for peers to acknowledge the
         announcement, and for event callbacks. It also stops the attachments (see :meth:`attach`). It is idempotent.
+        A ``Replicator`` first waits up to 20 seconds for its handover, which ends if this call is interrupted.
 
         Raises:
             DeliveryError: No peer acknowledged a broadcast or a published value. The gossiper has stopped.

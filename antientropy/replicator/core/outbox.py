@@ -66,6 +66,7 @@ class Outbox:
     Attributes:
         queues: The entries that each store lacks, oldest first. Only this class changes them.
         receipts: The receipts for which writers are waiting. Their rows count as recent.
+        offset: The offset of the newest entry.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -73,10 +74,10 @@ class Outbox:
         self.receipts: set[Receipt] = set()
         self._bytes_max = bytes_max
         self._recent = deque[Entry]()
-        self._offset = 0
+        self.offset = 0
 
     def open_queue(self, store: str, up_stores: Iterable[str], now: float) -> None:
-        """Apply rules 4 and 5 to a store that has appeared or restarted. It keeps its hints."""
+        """Queue the recent rows for a store that has appeared or restarted, and reset its receipts. Its hints stay."""
         self._trim_recent(now)
         entries = set(self._recent).union(*(self.queues.get(name, ()) for name in (store, *up_stores)))
         self.queues[store] = deque(sorted(entries, key=lambda entry: entry.offset))
@@ -94,8 +95,8 @@ class Outbox:
     def add(self, entries: Sequence[Entry], now: float) -> None:
         """Queue rows for all stores. Call :meth:`trim` for each store afterward."""
         for entry in entries:
-            self._offset += entry.size_bytes
-            entry.offset, entry.added_at = self._offset, now
+            self.offset += entry.size_bytes
+            entry.offset, entry.added_at = self.offset, now
         for queue in self._recent, *self.queues.values():
             queue.extend(entries)
         self._trim_recent(now)
@@ -104,15 +105,15 @@ class Outbox:
         while self._recent:
             oldest = self._recent[0]
             is_recent = now - oldest.added_at <= RECENT_SECONDS or oldest.receipt in self.receipts
-            if is_recent and self._offset - oldest.offset < self._bytes_max:
+            if is_recent and self.offset - oldest.offset < self._bytes_max:
                 return
             self._recent.popleft()
 
     def trim(self, store: str, now: float, *, is_replying: bool) -> int:
-        """Apply rule 2 or 3 to a queue, and return the number of rows that were dropped."""
+        """Drop the rows of a queue that exceed its size or its age, and return their number."""
         queue = self.queues[store]
         count, bytes_max = len(queue), 2 * self._bytes_max if is_replying else self._bytes_max
-        while queue and self._offset - queue[0].offset >= bytes_max:
+        while queue and self.offset - queue[0].offset >= bytes_max:
             queue.popleft()
         while queue and not is_replying and now - queue[0].added_at > HINT_SECONDS_MAX:
             queue.popleft()

@@ -119,7 +119,6 @@ def test_first_copy_sends_the_local_rows_to_its_source_and_a_repair_to_the_other
     async def _(cluster: MemoryCluster) -> None:
         sources = [await start_source(cluster) for _ in range(2)]
         await sources[0].repair()
-        await cluster.converged()  # A store that gossip still shows as filling would be copied too.
         await cluster.start_node(setup=Store({"own": (1, "v")}, HOUR).attach)
         assert sum("own" in source.rows for source in sources) == 1
         await cluster.wait_until(lambda: all("own" in source.rows for source in sources), timeout_seconds=45)

@@ -34,6 +34,11 @@ async def start(cluster: MemoryCluster, count: int, *, workers: int = 1, **setti
     return stores
 
 
+def attach_all(stores: list[SlowStore], member: AsyncGossiper) -> None:
+    for store in stores:
+        store.attach(member)
+
+
 async def time_stop(cluster: MemoryCluster, *members: AsyncGossiper) -> float:
     """Stop members together, and return the virtual time that this has taken."""
     started_at = asyncio.get_running_loop().time()
@@ -122,7 +127,7 @@ def test_keyspaces_hand_over_together() -> None:
     async def _(cluster: MemoryCluster) -> None:
         old, new = ([SlowStore(ROWS, HOUR, keyspace) for keyspace in "ab"] for _ in range(2))
         for stores in old, new:
-            await cluster.start_node(setup=lambda member, stores=stores: [store.attach(member) for store in stores])  # type: ignore[misc]
+            await cluster.start_node(setup=partial(attach_all, stores))
         await asyncio.sleep(70)
         for store in old:
             store.rows, store.scan_seconds = ROWS | UNPUSHED, 4
@@ -143,6 +148,32 @@ def test_rows_that_overflow_the_queue_during_the_copy_are_copied_again(monkeypat
             old.put(f"late{number}")
         await stop
         assert new.rows == old.rows
+
+
+def test_steady_writer_does_not_prolong_the_stop(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, new = await start(cluster, 2)
+        old.scan_seconds, new.merge_seconds = 0.5, 0.02
+        stop = asyncio.create_task(time_stop(cluster, old.member))
+        for version in range(2, 500):
+            if not stop.done():
+                old.put("key0", version)
+                await asyncio.sleep(0.01)
+        assert (await stop < 4, WARNING in caplog.text) == (True, False)
+
+
+def test_rows_that_are_pushed_too_late_are_reported(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, new = ([SlowStore(ROWS, HOUR, keyspace) for keyspace in "ab"] for _ in range(2))
+        for stores in old, new:
+            await cluster.start_node(setup=partial(attach_all, stores))
+        await asyncio.sleep(70)
+        old[1].scan_seconds, new[0].merge_seconds = 3, 100
+        asyncio.get_running_loop().call_later(2, old[0].put, "late")
+        await cluster.stop(old[0].member)
+        assert "abandons 1 row" in caplog.text
 
 
 def test_member_that_is_stopping_confirms_no_push() -> None:
