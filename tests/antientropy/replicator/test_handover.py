@@ -12,9 +12,10 @@ from commands import run_nodetool
 from replicated_dicts import HOUR, SlowStore, Store, count_scans, fail, in_cluster, number_rows
 
 from antientropy import AsyncReplicator
-from antientropy.replicator import pushes
+from antientropy.replicator import handover, pushes
+from antientropy.replicator.calls import request_take_over
 from antientropy.scanned.spool import Spool
-from gossiper import AsyncGossiper, GossipConfig
+from gossiper import AsyncGossiper, GossipConfig, UnreachableError
 from gossiper.testing import MemoryCluster
 
 ROWS = number_rows(30)
@@ -241,6 +242,50 @@ def test_last_store_does_not_wait_and_warns_only_if_it_had_peers(caplog: pytest.
         first, last = await start(cluster, 2)
         await cluster.stop(first.member)
         assert (await time_stop(cluster, last.member) < 1, caplog.text.count(WARNING)) == (True, 1)
+
+
+def test_keyspace_that_no_other_member_has_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await cluster.start_node()
+        (only,) = await start(cluster, 1)
+        await cluster.stop(only.member)
+        assert WARNING in caplog.text
+
+
+def test_handover_that_is_cancelled_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, _ = await start(cluster, 2)
+        old.scan_seconds = 100
+        stop = asyncio.create_task(cluster.stop(old.member))
+        await asyncio.sleep(1)
+        next(
+            task for task in asyncio.all_tasks() if task.get_name() == "gossiper attachments" and task.cancelling()
+        ).cancel()
+        await stop
+        assert "interrupted" in caplog.text
+
+
+def test_last_store_is_asked_again_if_its_connection_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
+    errors = [
+        UnreachableError("", "not connected", may_have_run=False),
+        UnreachableError("", "lost", may_have_run=True),
+    ]
+
+    async def fail_twice(*arguments: Any) -> Any:
+        if errors:
+            raise errors.pop()
+        return await request_take_over(*arguments)
+
+    monkeypatch.setattr(handover, "request_take_over", fail_twice)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, new = await start(cluster, 2)
+        old.rows |= UNPUSHED
+        await cluster.stop(old.member)
+        assert new.rows == old.rows
 
 
 def test_interrupted_stop_ends_the_handover_and_is_announced(caplog: pytest.LogCaptureFixture) -> None:
