@@ -267,14 +267,18 @@ def test_handover_that_is_cancelled_is_reported(caplog: pytest.LogCaptureFixture
         assert "interrupted" in caplog.text
 
 
-def test_last_store_is_asked_again_if_its_connection_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("was_connected", "seconds"), [(True, 0), (False, 2)])
+def test_last_store_is_asked_again_if_it_falls_silent(
+    was_connected: bool, seconds: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     errors = [
         UnreachableError("", "not connected", may_have_run=False),
-        UnreachableError("", "lost", may_have_run=True),
+        UnreachableError("", "lost", may_have_run=was_connected),
     ]
 
     async def fail_twice(*arguments: Any) -> Any:
         if errors:
+            await asyncio.sleep(seconds * (len(errors) - 1))
             raise errors.pop()
         return await request_take_over(*arguments)
 
