@@ -8,7 +8,8 @@
 3. The first copy from a source also sends it the local rows. A retry only pulls, because the source's ``merge`` may
    have been the cause. That counts as a miss, or a third store could copy an empty source and be ready without rows.
 4. A repair of all stores follows, unless the store only had to catch up (:mod:`antientropy.replicator.core.catch_up`).
-   The rows that the source lacked are then pushed, because the other stores lack them too.
+   The rows that the source lacked are then pushed, because the other stores lack them too. So are those that it has
+   sent, unless they are too many. It may never have pushed them, and its own restart would find no difference here.
 5. A takeover that finds rows counts as a miss, and one that fails requests a repair too. The store that has stopped
    could otherwise return and catch up with this one, and a third store would lack its rows for an hour.
 """
@@ -105,7 +106,7 @@ class Copier:
                     do_all_push=pushing.issuperset(map(get_identity, self._list_peers())),
                     were_stores_in_sync=self._shared.is_in_sync,
                 )
-                needs_repair = not (has_only_caught_up(first_copy) and await self._push_sent_rows(report))
+                needs_repair = not (has_only_caught_up(first_copy) and await self._push_differing_rows(report))
         finally:  # After a stop during the copy, only the source may have some of the local rows.
             if needs_repair:
                 self._shared.request_repair()
@@ -162,13 +163,14 @@ class Copier:
                 return f"the store {name} has stopped or restarted during the copy"
         return ""
 
-    async def _push_sent_rows(self, report: CopyReport) -> bool:
-        """Push the rows that the source lacked. Return False if they are left to a repair."""
+    async def _push_differing_rows(self, report: CopyReport) -> bool:
+        """Push the rows of rule 4. Return False if they are left to a repair."""
         if report.sent_tokens is None:
             return False
-        batches = read_rows(self._store, sorted(report.sent_tokens), SkippedRows())
+        tokens = sorted(report.sent_tokens.union(report.merges.tokens or ()))
+        batches = read_rows(self._store, tokens, SkippedRows())
         try:
-            while report.sent_tokens and (rows := await run_blocking(next, batches, None)):
+            while tokens and (rows := await run_blocking(next, batches, None)):
                 self._push([*map(Entry, zip(rows.keys, rows.headers.versions.tolist(), rows.values, strict=True))])
         except StoreError:  # The next repair has deleted the temporary copy.
             return False

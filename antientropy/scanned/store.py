@@ -26,7 +26,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from antientropy.core.copies import MergeCounts
+from antientropy.core.copies import MergeCounts, add_tokens
 from antientropy.core.rows import Changes, RowBatch
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.errors import ScanError, StoreError
@@ -279,6 +279,7 @@ class ScannedStore:
             self._get_spool().put(newer, replaced)
             self._unchecked.append(_compute_fingerprints(newer.keys, newer.headers.versions, newer.values))
             self._unchecked_key, self.counts.is_checked = min(newer.keys), False
+            self.counts.tokens = add_tokens(self.counts.tokens, newer.headers.tokens.tolist())
             removed = Changes.from_removed(to_digests(replaced))
             self._listener(Changes.concatenate([Changes.from_added(newer.headers), removed]))
 

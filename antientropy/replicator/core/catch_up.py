@@ -26,6 +26,6 @@ class FirstCopy(NamedTuple):
 
 
 def has_only_caught_up(copy: FirstCopy) -> bool:
-    """Return True if ``copy`` needs no repair of all stores, once the rows that its source lacked have been pushed."""
+    """Return True if ``copy`` needs no repair of all stores, once the rows that differed have been pushed."""
     is_small = 2 * copy.differing_count < copy.row_count
     return copy.is_source_filled and copy.has_completed and is_small and copy.do_all_push and copy.were_stores_in_sync

@@ -332,6 +332,21 @@ def test_restart_that_missed_writes_takes_three_scans_and_forwards_its_own_rows(
         assert (count_scans(stores), all(store.rows == returning.rows for store in stores)) == (6, True)
 
 
+def test_unpushed_row_reaches_every_store_although_another_has_caught_up_with_it() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores = first, second, third = await start(cluster, 3, hand_over=False)
+        second.rows |= {"of the second": (1, "v")}
+        third.rows |= {"of the third": (1, "v")}
+        for store in stores:
+            await cluster.stop(store.member)
+            await cluster.restart(store.member)
+            await asyncio.sleep(70)
+            # Two stores that have a row could catch up with each other, and the third would never get it.
+            assert all(sum(key in other.rows for other in stores) != 2 for key in store.rows)
+        assert first.rows == second.rows == third.rows
+
+
 def test_store_is_not_ready_with_a_copy_of_an_empty_founder() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
