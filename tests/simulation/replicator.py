@@ -1,28 +1,48 @@
 """The simulation of a replicator: durable and volatile stores, whose workers write, fail and are replaced.
 
-Eight consecutive seeds run a healthy rollout, one that is held, a rolling restart with a single seed, a scale-up with
-scans of up to five minutes, and twice each one fault in a quiet cluster and a mix of all faults. A single fault needs
-its own seeds, because in a mix, the repair that one fault causes conceals a missing one. Depending on the seed, stores
-start with a default row, rows expire, and some durable stores have ``serve_stale``.
+Twelve consecutive seeds run a healthy rollout, one that is held, a rolling restart with a single seed, a scale-up with
+scans of up to five minutes, restarts of databases, a cluster that an empty store has founded, and twice each one fault
+in a quiet cluster, a mix of all faults, and stops that wait for nothing. A single fault needs its own seeds, because in
+a mix, the repair that one fault causes conceals a missing one. Depending on the seed, stores start with a default row,
+rows expire, some durable stores have ``serve_stale``, and some stores have ``hand_over=False``. No repair is scheduled
+within a run, because it would conceal a missing one too.
 
 The oracle reads the stores directly. These are its invariants:
 
 ==================  ================================================================================================
 ``invented_row``    ``merge`` gets only rows that somebody has written.
-``false_receipt``   When ``deliver`` returns, that many other stores have the rows.
+``false_receipt``   When ``deliver`` returns, that many other stores have the rows, and had them before any stop began.
 ``ready_too_soon``  A new store is not filled, nor ready without ``serve_stale``, unless it has every unexpired row that
                     all filled stores had at its start. This holds while one of those has kept its rows, and is
-                    reachable or has only just ended.
+                    reachable or has only just ended. Beside an empty founder, it needs the rows of the second store.
 ``lost_write``      A rollout that waits for readiness loses no write.
+``lost_at_stop``    After a clean stop, each unexpired row that its store had at the beginning is with another worker.
+                    That worker is running, or had the row when its own stop began or when it crashed.
 ``blocked_repair``  Concurrent repairs of healthy stores complete, however long their scans take.
-``no_convergence``  Five minutes after the faults, plus any backoff, every store that accepts all rows is filled and
-                    ready, and has the newest version that any has. Exempt are expiring and conflicting rows, and the
-                    writes of a worker that ended while it was cut off. Slow scans extend this time.
+``no_convergence``  Five minutes after the faults, plus up to four of backoff, every store that accepts all rows is
+                    filled and ready, and has the newest version that any has. Slow scans extend this time.
 ==================  ================================================================================================
 
 ``ready_too_soon`` exempts the losses that docs/own-store.md lists. A store need not wait for one that no member shows
 as filled, and its clock offset shortens the wait. A store that is filled by such an exemption is a source for the
 others. A partition exempts all stores after two minutes, or immediately if a worker starts near or during it.
+
+``lost_at_stop`` has these exemptions. The summary counts the stops under each, and those that were checked.
+
+- *no handover*: The store has ``hand_over=False``.
+- *never in use*: The worker was never ready, has pushed nothing, and was not left alone with the rows of an earlier
+  stop, and gossip shows it a filled store that is up. It may have a wrong database.
+- *unreadable*: Its own ``scan`` fails, so nobody can copy it.
+- *no successor*: No other worker runs throughout the stop, is reachable, and has a working store that accepts the rows.
+  One that gossip has not shown yet does not count, because a stop never waits for a store to appear.
+- *out of time*: The stop has lost rows after waiting for its whole deadline, while a store was slow or a link was cut.
+  That need not be the best successor, because they are asked in turn, and a repair waits for those before it.
+
+``no_convergence`` has these exemptions:
+
+- A write that was not pushed, until its store has restarted. Only a scan can find it. That includes the writes of a
+  worker that ended while it was cut off, because its queue has ended with it.
+- Rows that expire, that have the same version and another value, or that a store rejects. No repair makes those equal.
 """
 
 from __future__ import annotations
@@ -33,7 +53,7 @@ import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 from typing import Final
@@ -41,6 +61,7 @@ from typing import Final
 from antientropy import AsyncReplicator, RepairError, RepairState
 from antientropy.gossip import build_gossip_key
 from antientropy.replicator.core.repair_status import RepairStatus
+from antientropy.replicator.replicas import is_up
 from gossiper import AsyncGossiper, DeliveryError
 from gossiper.testing import MemoryCluster, VirtualClock
 from peerkit.rpc.fake_network import Fault, FaultKind
@@ -50,10 +71,13 @@ Row = tuple[str, int, str | None]
 
 #: The rows that every store has before the first fault. Nobody pushes them, so only a copy brings them to a new store.
 _OLD_ROWS: Final[list[Row]] = [(f"old {number}", 1, "v") for number in range(12)]
+_FILLED_KEY: Final = build_gossip_key("FILLED_", "kv")
 _REJECTED_KEY: Final = "rejected"
 _CONFLICTING_KEY: Final = "conflicting"
 _SETTLE_SECONDS: Final = 300.0
-_REPAIR_INTERVAL_SECONDS: Final = 3600.0
+_BACKOFF_SECONDS_MAX: Final = 240.0
+#: Longer than any run.
+_REPAIR_INTERVAL_SECONDS: Final = 86_400.0
 #: The time after which the repairs of the start are over.
 _QUIET_SECONDS: Final = 45.0
 _STORES_MAX: Final = 4
@@ -62,6 +86,13 @@ _CLOCK_OFFSET_SECONDS_MAX: Final = 40
 _WAIT_SECONDS: Final = {"stop": 15.0, "crash": 120.0}
 #: The time in which gossip shows a start or a mark to all members.
 _SPREAD_SECONDS: Final = 3.0
+#: The deadlines of a handover.
+_ROUTINE_SECONDS: Final = 5.0
+_AT_RISK_SECONDS: Final = 20.0
+#: The rows of a bulk write fill several pushes, and a slow ``merge`` needs longer for them than a routine stop lasts.
+_BULK_ROW_COUNT: Final = 20
+_BULK_VALUE: Final = "v" * 40_000
+_BULK_ROW_SECONDS: Final = 0.3
 
 
 def _get_time() -> float:
@@ -81,9 +112,14 @@ class Store:
     clock_offset_seconds: float
     rows: dict[str, Row] = field(default_factory=dict)
     call_seconds: float = 0.0
+    bulk_row_seconds: float = 0.0
+    """The time that ``merge`` takes for each row of a bulk write."""
     failing_functions: tuple[str, ...] = ()
     rejected_prefixes: tuple[str, ...] = ()
     serve_stale: bool = False
+    hand_over: bool = True
+    unpushed: set[Row] = field(default_factory=set)
+    """The rows that were written without a push since this store last started."""
     required: dict[str, int] = field(default_factory=dict)
     """The version of each key without which this store must not be filled."""
     witnesses: list[Store] = field(default_factory=list)
@@ -93,6 +129,10 @@ class Store:
     ended_at: float = -math.inf
     wait_seconds: float = 0.0
     """The wait that the end of its last worker, at ``ended_at``, requires of a new store."""
+
+    @property
+    def is_slow(self) -> bool:
+        return self.call_seconds >= 0.3 or self.bulk_row_seconds > 0
 
     def rejects(self, row: Row) -> bool:
         return row[0].startswith(self.rejected_prefixes)
@@ -120,11 +160,31 @@ class Worker:
     writes: list[Row] = field(default_factory=list)
     joined_at: float = math.inf
     is_checked: bool = False
+    is_in_use: bool = False
+    """Whether it has been ready, has pushed, or is the only worker with the rows of one that has stopped."""
+    last_push: tuple[float, list[Row]] = field(default_factory=lambda: (-math.inf, []))
+    """The time of its latest pushes, and their rows."""
+    ended_at: float = math.inf
+    """The time of its crash, or of the beginning of its stop."""
+    snapshot: Store | None = None
+    """A copy of its store from that time. A handover need not include the rows that arrive later."""
+
+    def has(self, rows: Iterable[Row]) -> bool:
+        return (self.snapshot or self.store).has(rows)
+
+    def considers_up(self, other: Worker) -> bool:
+        view = self.member.member(other.member.endpoint)
+        return view is not None and view.generation == other.member.generation and is_up(view)
+
+    def sees_filled_peer(self, workers: Iterable[Worker]) -> bool:
+        """Return True if gossip shows another store as up and filled. It may be stopping, or have just crashed."""
+        views = (self.member.member(other.member.endpoint) for other in workers if other.store is not self.store)
+        return any(view is not None and is_up(view) and view.get(_FILLED_KEY) == "filled" for view in views)
 
     @property
     def is_filled(self) -> bool:
         view = self.member.member(self.member.endpoint)
-        return view is not None and view.get(build_gossip_key("FILLED_", "kv")) == "filled"
+        return view is not None and view.get(_FILLED_KEY) == "filled"
 
     @property
     def is_ready(self) -> bool:
@@ -142,15 +202,19 @@ class ReplicatorSimulation:
         self._seed, self._random = seed, Random(f"{seed}/replicator")
         self._cluster = MemoryCluster(seed=seed, data_dir=None)
         self._workers: list[Worker] = []
+        self._all_workers: list[Worker] = []
+        """All workers, including those that are starting or have ended."""
         self._written, self._exempt = set(_OLD_ROWS), set[Row]()
         self._numbers = itertools.count(2)
         self._cut_off_endpoints: set[str] = set()
+        self._cut_links: set[frozenset[str]] = set()
         self._tasks = asyncio.TaskGroup()
         self._scan_seconds = 0.0
         """The time over which the scan of a store that has rows yields them."""
         self._default_values = self._random.choice(["", "a", "abcdef"])
         """The values from which each store chooses that of its default row."""
         self._stale_share = self._random.choice([0, 0.5])
+        self._hand_over_share = self._random.choice([1, 1, 0.5, 0])
         self._only_seed = ""
         self._cut_at = math.inf
         """The time since which links have been cut, or members have yet to recover from that."""
@@ -166,12 +230,15 @@ class ReplicatorSimulation:
         scenarios: list[Callable[[], Awaitable[None]]] = [
             *(self._roll_out, self._inject_one_fault, mix, self._hold_rollout),
             *(self._restart_with_one_seed, self._inject_one_fault, mix, self._scale_up_with_slow_scans),
+            *(self._stop_without_waiting, self._restart_databases, self._stop_without_waiting, self._join_founder),
         ]
         scenario, expiring_count = scenarios[self._seed % len(scenarios)], self._random.choice([0, 8])
-        if scenario == self._scale_up_with_slow_scans:  # Its repairs must complete.
+        if scenario in {self._scale_up_with_slow_scans, self._restart_databases}:  # Their repairs must complete.
             self._default_values, expiring_count = self._default_values[:1], 0
         elif scenario == self._restart_with_one_seed:
             self._only_seed = self._random.choice(["127.0.0.1:7000", "127.0.0.2:7000"])
+        elif scenario == self._stop_without_waiting:
+            self._hand_over_share = self._hand_over_share or 1
         ends = [_get_time() + self._random.uniform(0, 200) for _ in range(expiring_count)]
         expiring_rows: list[Row] = [(f"expiring {end}", 1, str(end)) for end in ends]
         self._written.update(expiring_rows)
@@ -180,8 +247,11 @@ class ReplicatorSimulation:
         self._cluster.network.faults = lambda _: Fault(FaultKind.DELAY, latency_seconds * self._random.random() ** 3)
         try:
             async with self._cluster, self._tasks:
-                for _ in range(self._random.randint(2, 3)):
-                    await self._add_store(_OLD_ROWS + expiring_rows)
+                if scenario == self._join_founder:
+                    await self._add_store()
+                else:
+                    for _ in range(3 if scenario == self._restart_databases else self._random.randint(2, 3)):
+                        await self._add_store(_OLD_ROWS + expiring_rows)
                 await self._converge()
                 await scenario()
         except* Violation as group:
@@ -252,9 +322,53 @@ class ReplicatorSimulation:
         await self._converge()
         self._check_kept(_OLD_ROWS)
 
+    async def _stop_without_waiting(self) -> None:
+        """Stop all stores but one or two, twice. Those may be slow and still starting, and some that stop are too."""
+        random = self._random
+        writer = self._tasks.create_task(self._keep_writing(0.2))
+        for _ in range(2):
+            old_count = len(self._all_workers)
+            delays = random.choices([0, 0.3, 3], k=random.randint(len(self._list_stores()) < 2, 2))
+            starts = [self._tasks.create_task(self._add_store(call_seconds=seconds)) for seconds in delays]
+            await asyncio.sleep(random.choice([0.01, 0.5, 3]))
+            await self._wait_until(partial(self._have_met, self._all_workers[old_count:]), _SETTLE_SECONDS, 0.05)
+            stores, stops = self._list_stores(), []
+            is_starting = any(worker.store not in stores for worker in self._list_running_workers())
+            for store in random.sample(stores, len(stores) if is_starting else len(stores) - 1):
+                if (worker := self._list_workers(store)[0]).is_ready or random.random() < 0.5:
+                    random.choice([self._write, self._write_in_bulk, self._write_without_push])(worker)
+                stops += [self._tasks.create_task(self._end(worker, "stop")) for worker in self._list_workers(store)]
+                await asyncio.sleep(random.choice([0, 0.05, 0.5, 3]))
+            await asyncio.gather(*starts, *stops)
+            await self._heal()
+        writer.cancel()
+        await self._converge()
+
+    async def _restart_databases(self) -> None:
+        """Restart stores that only have to catch up, in a cluster that has no other cause for a repair."""
+        await asyncio.sleep(_QUIET_SECONDS)
+        for _ in range(3):
+            if self._random.random() < 0.5:
+                self._write_without_push(self._choose())
+            await self._restart_database()
+            await self._converge()
+            await asyncio.sleep(self._random.choice([0, 5, _QUIET_SECONDS]))
+
+    async def _join_founder(self) -> None:
+        """Add a store with rows whose database is late, and then a new store that could copy the empty founder."""
+        self._stale_share = 0
+        old = await self._add_store(_OLD_ROWS, failing_functions=("scan",))
+        await asyncio.sleep(self._random.choice([2, 5]))
+        old.failing_functions = ()
+        await self._wait_until(lambda: all(worker.is_checked for worker in self._workers), _SETTLE_SECONDS, 0.05)
+        await asyncio.sleep(self._random.choice([0, _SPREAD_SECONDS]))
+        new = await self._add_store()
+        new.witnesses, new.required = [old], {key: version for key, version, _ in _OLD_ROWS}
+        await self._converge()
+
     async def _inject_one_fault(self) -> None:
         await asyncio.sleep(_QUIET_SECONDS)
-        await self._random.choice([self._crash_and_respawn] * 3 + self._list_faults())()
+        await self._random.choice([self._crash_and_respawn] * 6 + self._list_faults())()
         writer = self._tasks.create_task(self._keep_writing(0.5))
         await asyncio.sleep(self._random.choice([1, 8, 20]))
         writer.cancel()
@@ -308,6 +422,7 @@ class ReplicatorSimulation:
         for worker in self._workers:
             if worker.member.has_joined:
                 worker.joined_at = min(worker.joined_at, _get_time())
+            worker.is_in_use = worker.is_in_use or worker.is_ready
             if not worker.is_checked and (worker.is_filled or (worker.is_ready and not worker.store.serve_stale)):
                 worker.is_checked = True
                 self._check_required_rows(worker)
@@ -340,13 +455,57 @@ class ReplicatorSimulation:
         for store in self.machines:
             store.witnesses = []
 
+    def _list_successors(self, worker: Worker) -> list[Worker]:
+        """Return the running workers that could take over the rows of ``worker``."""
+        return [
+            other
+            for other in self._list_running_workers()
+            if other.member.has_joined
+            and worker.considers_up(other)
+            and other.considers_up(worker)
+            and {worker.member.endpoint, other.member.endpoint} not in self._cut_links
+            and not other.store.failing_functions
+            and not any(map(other.store.rejects, worker.store.rows.values()))
+        ]
+
+    async def _stop(self, worker: Worker) -> None:
+        """Stop a worker, and check ``lost_at_stop``."""
+        rows, successors = list(worker.store.rows.values()), self._list_successors(worker)
+        has_filled_peer = any(other.is_filled for other in self._workers if other.store is not worker.store)
+        sees_filled_peer = worker.sees_filled_peer(self._all_workers)
+        with suppress(DeliveryError):
+            await self._cluster.stop(worker.member)
+        rows = [row for row in rows if not _has_expired(row, _CLOCK_OFFSET_SECONDS_MAX)]
+        others = [other for other in self._all_workers if other.ended_at > worker.ended_at]
+        lost = [row for row in rows if not any(other.has([row]) for other in others)]
+        pushed_at, pushed = worker.last_push
+        is_at_risk = not has_filled_peer or (pushed_at == worker.ended_at and not set(pushed).isdisjoint(lost))
+        is_late = _get_time() >= worker.ended_at + (_AT_RISK_SECONDS if is_at_risk else _ROUTINE_SECONDS)
+        is_hindered = self._scan_seconds or self._cut_links or any(other.store.is_slow for other in [worker, *others])
+        exemptions = {
+            "no handover": not worker.store.hand_over,
+            "never in use": not worker.is_in_use and sees_filled_peer,
+            "unreadable": "scan" in worker.store.failing_functions,
+            "no successor": all(other.ended_at < math.inf for other in successors),
+            "out of time": lost and is_late and is_hindered,
+        }
+        if exemption := next((name for name, applies in exemptions.items() if applies), None):
+            self._record(f"exempt stop ({exemption})", worker.member.endpoint)
+            return
+        self._record("checked stop", worker.member.endpoint)
+        if lost:
+            raise Violation("lost_at_stop", f"only {worker.member.endpoint} had {[row[:2] for row in lost]}")
+        if len(heirs := [other for other in others if other.has(rows)]) == 1:
+            heirs[0].is_in_use = True
+
     def _list_problems(self) -> list[str]:
         rows = {row for store in self._list_stores() for row in store.rows.values()} - self._exempt
+        rows = rows.difference(*(store.unpushed for store in self.machines))
         problems = []
         for worker in self._workers:
             if not worker.store.rejected_prefixes and not (worker.is_ready and worker.is_filled):
                 problems.append(f"{worker.member.endpoint} is not filled: {worker.member.not_ready_reason()}")
-            missing = sorted(row for row in rows if not worker.store.has([row]) and not worker.store.rejects(row))
+            missing = sorted(row[:2] for row in rows if not worker.store.has([row]) and not worker.store.rejects(row))
             if missing:
                 problems.append(f"{worker.member.endpoint} lacks {missing}")
         return problems
@@ -358,8 +517,8 @@ class ReplicatorSimulation:
         return status.compute_delay_seconds(_REPAIR_INTERVAL_SECONDS) if status.is_owed else 0.0
 
     async def _converge(self) -> None:
-        seconds = self._compute_settle_seconds() + max(map(self._read_backoff_seconds, self._workers))
-        await self._wait_until(lambda: not self._list_problems(), seconds, 0.5)
+        backoff_seconds = min(max(map(self._read_backoff_seconds, self._workers)), _BACKOFF_SECONDS_MAX)
+        await self._wait_until(lambda: not self._list_problems(), self._compute_settle_seconds() + backoff_seconds, 0.5)
 
     async def _wait_until(self, condition: Callable[[], bool], seconds: float, poll_seconds: float) -> None:
         for _ in range(int(seconds / poll_seconds)):
@@ -369,8 +528,17 @@ class ReplicatorSimulation:
             await asyncio.sleep(poll_seconds)
         raise Violation("no_convergence", "; ".join(self._list_problems()))
 
-    async def _report(self, violation: Violation) -> None:
-        raise violation
+    def _report(self, violation: Violation) -> None:
+        """Fail the run from a function of the application, whose exceptions the replicator would catch."""
+
+        async def fail() -> None:
+            raise violation
+
+        coroutine = fail()
+        try:
+            self._tasks.create_task(coroutine)
+        except RuntimeError:  # The run has ended, and the stores are only handing over.
+            coroutine.close()
 
     # --- the application ---
 
@@ -378,7 +546,7 @@ class ReplicatorSimulation:
         try:
             self._check_readiness()  # A source must be checked before the store that copies from it.
         except Violation as violation:
-            self._tasks.create_task(self._report(violation))
+            self._report(violation)
         await asyncio.sleep(store.call_seconds / 2)
         rows = [row for row in store.rows.values() if not _has_expired(row, store.clock_offset_seconds)]
         await asyncio.sleep(store.call_seconds / 2)
@@ -390,9 +558,9 @@ class ReplicatorSimulation:
                 await asyncio.sleep(self._scan_seconds / max(len(rows), len(_OLD_ROWS)))
 
     async def _merge(self, store: Store, rows: list[Row]) -> None:
-        if invented := set(rows) - self._written:  # The replicator would catch an exception from this task.
-            self._tasks.create_task(self._report(Violation("invented_row", str(invented))))
-        await asyncio.sleep(store.call_seconds)
+        if invented := set(rows) - self._written:
+            self._report(Violation("invented_row", str(invented)))
+        await asyncio.sleep(store.call_seconds + store.bulk_row_seconds * sum(row[2] == _BULK_VALUE for row in rows))
         if "merge" in store.failing_functions or any(map(store.rejects, rows)):
             raise ConnectionError
         store.save(rows)
@@ -411,6 +579,7 @@ class ReplicatorSimulation:
             rows.append((key, version, random.choice([None, "a", "b"])))
         self._written.update(rows)
         worker.writes += rows
+        worker.is_in_use, worker.last_push = True, (_get_time(), rows)
         worker.store.save(rows)
         self.counts["write"] += 1
         if random.random() < 0.3:
@@ -418,11 +587,27 @@ class ReplicatorSimulation:
         else:
             worker.replicator.push(rows)
 
+    def _write_in_bulk(self, worker: Worker) -> None:
+        self._record("bulk write", worker.member.endpoint)
+        for store in self._list_stores():
+            store.bulk_row_seconds = self._random.choice([0, _BULK_ROW_SECONDS, _BULK_ROW_SECONDS])
+        version = next(self._numbers)
+        self._write(worker, *((f"bulk {number}", version, _BULK_VALUE) for number in range(_BULK_ROW_COUNT)))
+
+    def _write_without_push(self, worker: Worker) -> None:
+        version = next(self._numbers)
+        row = f"key {self._random.choice([version, version % 5])}", version, "unpushed"
+        self._record("unpushed write", f"{worker.member.endpoint} {row}")
+        self._written.add(row)
+        worker.store.unpushed.add(row)
+        worker.store.save([row])
+
     async def _deliver(self, worker: Worker, rows: list[Row], store_count: int) -> None:
         with suppress(TimeoutError, RepairError):
             await worker.replicator.deliver(rows, stores=store_count)
             self.counts["acknowledged write"] += 1
-            if sum(store.has(rows) for store in self.machines if store is not worker.store) < store_count:
+            stores = {other.store for other in self._all_workers if other.has(rows)}
+            if len(stores - {worker.store}) < store_count:
                 raise Violation("false_receipt", f"fewer than {store_count} other stores have {rows}")
 
     # --- stores and workers ---
@@ -433,6 +618,18 @@ class ReplicatorSimulation:
     def _list_workers(self, store: Store) -> list[Worker]:
         return [worker for worker in self._workers if worker.store is store]
 
+    def _list_running_workers(self) -> list[Worker]:
+        """Return the workers that have not ended, including those whose ``start()`` still waits for readiness."""
+        return [worker for worker in self._all_workers if worker.ended_at == math.inf]
+
+    def _have_met(self, workers: list[Worker]) -> bool:
+        """Return True if new workers know each other. They would otherwise form two clusters once their seeds stop."""
+        return self._have_all_joined() and all(one.considers_up(other) for one in workers for other in workers)
+
+    def _have_all_joined(self) -> bool:
+        """Return True if members may stop. One that has not joined would lose its seeds."""
+        return all(worker.member.has_joined for worker in self._list_running_workers())
+
     def _choose(self) -> Worker:
         return self._random.choice(self._workers)
 
@@ -441,6 +638,7 @@ class ReplicatorSimulation:
         offset_seconds = random.choice([0, 0, -_CLOCK_OFFSET_SECONDS_MAX, 3, _CLOCK_OFFSET_SECONDS_MAX])
         store = Store(name, is_durable, offset_seconds, call_seconds=random.random() / 50)
         store.serve_stale = is_durable and random.random() < self._stale_share
+        store.hand_over = random.random() < self._hand_over_share
         if self._default_values:
             self._written.add(row := ("default", 1, random.choice(self._default_values)))
             store.save([row])
@@ -454,26 +652,45 @@ class ReplicatorSimulation:
         self.machines.append(store)
         return store
 
-    async def _add_store(self, rows: Iterable[Row] = (), rejected_prefixes: tuple[str, ...] = ()) -> None:
+    async def _add_store(
+        self,
+        rows: Iterable[Row] = (),
+        rejected_prefixes: tuple[str, ...] = (),
+        failing_functions: tuple[str, ...] = (),
+        call_seconds: float = 0.0,
+    ) -> Store:
         worker_count = self._random.choice([1, 1, 2, 2, 3])
         name = f"db{len(self.machines)}" if worker_count > 1 else None
         endpoints = ["" if self.machines else self._only_seed] + [""] * (worker_count - 1)
         store = self._create_store(name, is_durable=self._random.random() < 0.5)
         store.save(rows)
-        store.rejected_prefixes = rejected_prefixes
+        store.rejected_prefixes, store.failing_functions = rejected_prefixes, failing_functions
+        store.call_seconds += call_seconds
         await asyncio.gather(*(self._start(store, endpoint) for endpoint in endpoints))
+        return store
 
     async def _start(self, store: Store, endpoint: str = "") -> None:
         endpoint = endpoint or f"127.0.0.1:{7000 + next(self._numbers)}"
         self._record("start", f"{endpoint} of {store.name} with {len(store.rows)} rows")
         created = []
+        if not self._list_workers(store):
+            store.unpushed.clear()
         if self._cut_at < math.inf:  # Some members may not learn of this worker.
             self._dismiss_witnesses()
 
         def attach(member: AsyncGossiper) -> None:
-            scan, merge = partial(self._scan, store), partial(self._merge, store)
-            replicator = AsyncReplicator(member, "kv", scan, merge, store=store.name, serve_stale=store.serve_stale)
+            replicator = AsyncReplicator(
+                member,
+                "kv",
+                partial(self._scan, store),
+                partial(self._merge, store),
+                store=store.name,
+                interval_seconds=_REPAIR_INTERVAL_SECONDS,
+                serve_stale=store.serve_stale,
+                hand_over=store.hand_over,
+            )
             created.append(Worker(store, member, replicator))
+            self._all_workers += created
 
         # As with DNS, the seeds are the members that are running. Only if there is none may a new cluster be founded.
         joined = [worker.member.endpoint for worker in self._workers if worker.member.has_joined]
@@ -491,11 +708,11 @@ class ReplicatorSimulation:
         self._record(ending, worker.member.endpoint)
         self._check_readiness()
         self._workers.remove(worker)
+        worker.ended_at, worker.snapshot = _get_time(), replace(worker.store, rows=worker.store.rows.copy())
         if self._is_cut_off(worker):
-            self._exempt.update(worker.writes)
+            worker.store.unpushed.update(worker.writes)
         worker.store.ended_at, worker.store.wait_seconds = _get_time(), _WAIT_SECONDS[ending]
-        with suppress(DeliveryError):
-            await (self._cluster.stop if ending == "stop" else self._cluster.kill)(worker.member)
+        await (self._stop(worker) if ending == "stop" else self._cluster.kill(worker.member))
 
     async def _replace(self, worker: Worker, ending: str, seconds: float, *, keeps_endpoint: bool) -> None:
         store = worker.store
@@ -503,18 +720,24 @@ class ReplicatorSimulation:
         await self._end(worker, ending)
         await asyncio.sleep(seconds)
         if not store.is_durable and not self._list_workers(store):
-            store = self._create_store(store.name, is_durable=False)
+            store = self._replace_volatile_store(store)
         # Without a name, another endpoint would be another store. In a partition, the others would never find it.
         keeps_endpoint |= store.name is None or self._is_cut_off(worker)
         await self._start(store, worker.member.endpoint if keeps_endpoint else "")
 
-    async def _restart(self, store: Store, ending: str, seconds: float) -> None:
-        """End all workers of a store, and start them again at their endpoints after ``seconds``."""
+    def _replace_volatile_store(self, store: Store) -> Store:
+        store.unpushed.clear()  # This is its restart.
+        return self._create_store(store.name, is_durable=False)
+
+    async def _restart(self, store: Store, ending: str, seconds: float, *, is_written: bool = False) -> None:
+        """End all workers of a store, and start them again after ``seconds``. Its database may be written meanwhile."""
         workers = self._list_workers(store)
         await asyncio.gather(*(self._end(worker, ending) for worker in workers))
         await asyncio.sleep(seconds)
         if not store.is_durable:
-            store = self._create_store(store.name, is_durable=False)
+            store = self._replace_volatile_store(store)
+        elif is_written:
+            self._write_without_push(workers[0])
         await asyncio.gather(*(self._start(store, worker.member.endpoint) for worker in workers))
 
     # --- faults ---
@@ -524,6 +747,7 @@ class ReplicatorSimulation:
             *(self._crash, self._crash_and_respawn, self._recycle, self._replace_store, self._add_store_in_outage),
             *(self._partition, self._cut_link, self._pause, self._add_rejecting_store),
             *(self._break_store, self._slow_store, self._write_rejected_row, self._write_conflict),
+            *(self._restart_database, self._restart_after_bulk_write, self._scale_down),
         ]
 
     async def _crash(self) -> None:
@@ -539,10 +763,25 @@ class ReplicatorSimulation:
     async def _replace_store(self) -> None:
         old = self._choose().store
         await self._add_store()
-        # A member that has not joined would lose its seeds.
-        if not self._cut_off_endpoints and all(worker.member.has_joined for worker in self._workers):
+        if not self._cut_off_endpoints and self._have_all_joined():
             for worker in self._list_workers(old):
                 await self._end(worker, self._random.choice(["stop", "crash"]))
+
+    async def _restart_database(self) -> None:
+        random, worker = self._random, self._choose()
+        worker.store.is_durable = True
+        if random.random() < 0.5:
+            self._write_without_push(worker)
+        await self._restart(worker.store, "stop", random.choice([0, 3, 8]), is_written=random.random() < 0.5)
+
+    async def _restart_after_bulk_write(self) -> None:
+        self._write_in_bulk(worker := self._choose())
+        await self._restart(worker.store, "stop", 0)
+
+    async def _scale_down(self) -> None:
+        if len(self._list_stores()) > 2 and not self._cut_off_endpoints and self._have_all_joined():
+            self._record("scale-down")
+            await asyncio.gather(*(self._end(worker, "stop") for worker in self._list_workers(self._choose().store)))
 
     async def _add_store_in_outage(self) -> None:
         if len(self._list_stores()) < _STORES_MAX:
@@ -559,6 +798,8 @@ class ReplicatorSimulation:
     def _disconnect(self, action: str, side: list[Worker], others: list[Worker]) -> None:
         self._record(action, [worker.member.endpoint for worker in side])
         self._cut_off_endpoints.update(worker.member.endpoint for worker in side + others)
+        for one, other in itertools.product(side, others):
+            self._cut_links.add(frozenset([one.member.endpoint, other.member.endpoint]))
         self._cut_at = min(self._cut_at, _get_time())
         self._check_readiness()
         if any(worker.joined_at + _SPREAD_SECONDS > _get_time() for worker in self._workers):
@@ -607,8 +848,9 @@ class ReplicatorSimulation:
     async def _heal(self) -> None:
         self._record("heal")
         self._cluster.heal()
+        self._cut_links.clear()
         for store in self.machines:
-            store.failing_functions, store.call_seconds = (), 0.0
+            store.failing_functions, store.call_seconds, store.bulk_row_seconds = (), 0.0, 0.0
         members = [worker.member for worker in self._workers]
         if all(member.is_alive(other.endpoint) for member in members for other in members):
             self._cut_off_endpoints.clear()
