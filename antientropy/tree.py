@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 import numpy as np
@@ -12,7 +13,7 @@ from antientropy.core import hashing
 from antientropy.core.arguments import check_type
 from antientropy.core.merkle import FAN_OUT, HashTree, Level, choose_depth
 from antientropy.core.rows import RowDigests
-from antientropy.core.tokens import LEVEL_BITS, TokenRange, ranges_for_nodes, slice_tokens
+from antientropy.core.tokens import LEVEL_BITS, TOKEN_BITS, TokenRange, ranges_for_nodes
 
 #: A serialized tree is this header, the leaves, and a checksum of both.
 _HEADER: Final = b"MKT" + bytes([hashing.HASH_VERSION])
@@ -20,10 +21,15 @@ _LEAF: Final = np.dtype([("high", "<u8"), ("low", "<u8"), ("count", "<u4")])
 _CHECKSUM_BYTES: Final = 8
 
 Key = TypeVar("Key", bound=str | bytes)
+#: A key's token, its bytes, the digest of its pair, and the key as it was passed. The bytes order equal tokens.
+_Entry = tuple[int, bytes, bytes, Key]
 
 
-class MerkleTree(Generic[Key]):
-    """An immutable Merkle tree (Merkle, CRYPTO 1987) that finds where two sets of keys and values differ.
+class MerkleTree(Generic[Key]):  # noqa: PLW1641 - a mutable tree must not be hashable
+    """A Merkle tree (Merkle, CRYPTO 1987) that finds where two sets of keys and values differ.
+
+    ``tree[key] = value`` and ``del tree[key]`` update one path, and ``==`` compares the roots. The tree stores no
+    values, and is not thread-safe.
 
     Args:
         pairs: A mapping, or (key, value) pairs in any order. A str is equivalent to its UTF-8 bytes.
@@ -38,23 +44,42 @@ class MerkleTree(Generic[Key]):
         >>> remote = MerkleTree.from_bytes(MerkleTree({"ada": "paid", "bob": "paid"}).to_bytes())
         >>> local.keys_in(local.diff(remote))
         ['bob']
+        >>> local["bob"] = "paid"
+        >>> local == remote
+        True
     """
 
     def __init__(self, pairs: Mapping[Key, str | bytes] | Iterable[tuple[Key, str | bytes]]) -> None:
-        keys: dict[bytes, Key] = {}
-        digests = []
+        entries: dict[bytes, _Entry[Key]] = {}
         items = pairs.items() if isinstance(pairs, Mapping) else check_type("pairs", pairs, Iterable)
         for pair in items:
-            key, value = _encode_pair(pair)
-            if key in keys:
+            entry = _build_entry(pair)
+            if entries.setdefault(entry[1], entry) is not entry:
                 raise ValueError(f"duplicate key {pair[0]!r}: pass each key once")
-            keys[key] = pair[0]
-            digests.append(hashing.row_digest(key, 0, False, value))
-        rows = RowDigests.from_lists(list(map(hashing.token_of, keys)), [0] * len(keys), digests)
-        order = np.argsort(rows.tokens)
-        self._tree = HashTree.build(rows)
-        self._tokens, self._keys = rows.tokens[order], np.fromiter(keys.values(), object)[order]
-        self._has_keys = True
+        self._entries: list[_Entry[Key]] | None = sorted(entries.values())
+        self._tree = HashTree.build(_build_rows(self._entries))
+
+    def __setitem__(self, key: Key, value: str | bytes) -> None:
+        """Add a key, or replace its value."""
+        entry = _build_entry((check_type("key", key, str | bytes), check_type("value", value, str | bytes)))
+        self._replace(self._find(entry), [entry])
+
+    def __delitem__(self, key: Key) -> None:
+        """Remove a key, or raise KeyError if the tree does not have it."""
+        span = self._find(_build_entry((check_type("key", key, str | bytes), b"")))
+        if span.start == span.stop:
+            raise KeyError(key)
+        self._replace(span, [])
+
+    def __eq__(self, other: object) -> bool:
+        """Compare the roots."""
+        return self.root == other.root if isinstance(other, MerkleTree) else NotImplemented
+
+    def __copy__(self) -> MerkleTree[Key]:
+        """Return a tree that later updates of this one do not change."""
+        tree = MerkleTree[Key](())
+        tree._tree, tree._entries = self._tree.copy(), None if self._entries is None else self._entries.copy()
+        return tree
 
     @property
     def root(self) -> bytes:
@@ -71,9 +96,50 @@ class MerkleTree(Generic[Key]):
             Ascending, disjoint ranges that contain every key that only one tree has, or whose values differ.
         """
         check_type("other", other, MerkleTree)
-        level = min(self._tree.depth, other._tree.depth)
+        level = choose_depth(min(self._tree.root.count, other._tree.root.count))
         nodes = np.flatnonzero(self._tree.node_hashes(level) != other._tree.node_hashes(level))
         return ranges_for_nodes(LEVEL_BITS * level, nodes)
+
+    def hash_children(self, nodes: Sequence[TokenRange]) -> bytes:
+        """Serialize the hashes of the 16 children of each tree node, for the peer's :meth:`diff_children`.
+
+        Args:
+            nodes: ``[TokenRange.full()]`` for the root, or nodes from :meth:`diff_children`. A tree of any size can
+                be descended 16 times, down to single tokens.
+
+        Returns:
+            A message of 128 bytes per node, plus 12 bytes.
+
+        Raises:
+            ValueError: A range is not a node with children, or is below the leaves of a deserialized tree.
+        """
+        nodes = check_type("nodes", nodes, tuple[TokenRange, ...])
+        return _frame_hashes(nodes, b"".join(map(self._hash_children, nodes)))
+
+    def diff_children(self, nodes: Sequence[TokenRange], hashes: bytes) -> list[TokenRange]:
+        """Descend one level, by comparing the children of tree nodes with those of a peer.
+
+        Args:
+            nodes: The nodes that the peer passed to :meth:`hash_children`.
+            hashes: The result of that call.
+
+        Returns:
+            The children that differ, for the next level or for :meth:`keys_in`. The peer finds the same children.
+
+        Raises:
+            ValueError: `hashes` is damaged or belongs to other nodes, or :meth:`hash_children` rejects `nodes`.
+        """
+        nodes = check_type("nodes", nodes, tuple[TokenRange, ...])
+        remote = bytes(check_type("hashes", hashes, bytes | bytearray | memoryview))[len(_HEADER) : -_CHECKSUM_BYTES]
+        local = b"".join(map(self._hash_children, nodes))
+        if len(remote) != len(local) or hashes != _frame_hashes(nodes, remote):
+            raise ValueError(f"invalid hashes: the {len(hashes)} bytes are damaged, or not those of the given nodes")
+        children = []
+        for index in np.flatnonzero(np.frombuffer(local, "<u8") != np.frombuffer(remote, "<u8")).tolist():
+            node, child = nodes[index // FAN_OUT], index % FAN_OUT
+            width = (node.last - node.first + 1) // FAN_OUT
+            children.append(TokenRange(node.first + child * width, node.first + (child + 1) * width - 1))
+        return children
 
     def keys_in(self, ranges: Iterable[TokenRange]) -> list[Key]:
         """List this tree's keys in the given ranges.
@@ -82,17 +148,14 @@ class MerkleTree(Generic[Key]):
             ranges: Token ranges, usually from :meth:`diff`. Those also contain keys that do not differ.
 
         Returns:
-            The keys of each range in token order, as they were passed to the constructor.
+            The keys of each range in token order, as they were last passed to this tree.
 
         Raises:
             ValueError: This tree comes from :meth:`from_bytes`.
         """
-        if not self._has_keys:
-            raise ValueError("a deserialized tree has no keys; call keys_in() on the tree that was built from pairs")
-        keys: list[Key] = []
-        for part in check_type("ranges", ranges, tuple[TokenRange, ...]):
-            keys.extend(self._keys[slice_tokens(self._tokens, part)])
-        return keys
+        entries = self._get_entries()
+        parts = check_type("ranges", ranges, tuple[TokenRange, ...])
+        return [entry[3] for part in parts for entry in _select_entries(entries, part)]
 
     def to_bytes(self) -> bytes:
         """Serialize the hashes, without keys or values.
@@ -100,7 +163,7 @@ class MerkleTree(Generic[Key]):
         Returns:
             The input for :meth:`from_bytes`, which takes 20 bytes per leaf.
         """
-        level = self._tree.levels[-1]
+        level = self._tree.levels[choose_depth(self._tree.root.count)]
         leaves = np.empty(len(level.counts), _LEAF)
         leaves["high"], leaves["low"], leaves["count"] = level.high, level.low, level.counts
         body = _HEADER + leaves.tobytes()
@@ -114,7 +177,7 @@ class MerkleTree(Generic[Key]):
             data: The result of :meth:`to_bytes`.
 
         Returns:
-            A tree that can be compared, but has no keys.
+            A tree that can be compared, but has no keys and cannot be updated.
 
         Raises:
             ValueError: The data is damaged or inconsistent, or was written with other hash functions.
@@ -133,12 +196,61 @@ class MerkleTree(Generic[Key]):
         for _ in range(depth):
             levels.insert(0, levels[0].compute_parent())
         tree = MerkleTree[bytes](())
-        tree._tree, tree._has_keys = HashTree(depth, levels), False
+        tree._tree, tree._entries = HashTree(depth, levels), None
         return tree
 
+    def _get_entries(self) -> list[_Entry[Key]]:
+        if self._entries is None:
+            raise ValueError("a deserialized tree has no keys to list, update or descend to; use one built from pairs")
+        return self._entries
 
-def _encode_pair(pair: object) -> list[bytes]:
+    def _find(self, entry: _Entry[Key]) -> slice:
+        """Return the position of the entry's key, as an empty slice if the key is missing."""
+        entries = self._get_entries()
+        start = bisect_left(entries, entry[:2])
+        return slice(start, start + 1 if start < len(entries) and entries[start][1] == entry[1] else start)
+
+    def _replace(self, span: slice, added: list[_Entry[Key]]) -> None:
+        entries = self._get_entries()
+        rows = _build_rows(entries[span] + added)
+        signs = np.array([-1] * len(entries[span]) + [1] * len(added), np.int8)
+        self._tree.apply_changes(rows.tokens, rows.digests, signs)
+        entries[span] = added
+        # Levels are never removed, or a size that hovers around a threshold would cause a rebuild for each update.
+        if choose_depth(len(entries)) > self._tree.depth:
+            self._tree = HashTree.build(_build_rows(entries))
+
+    def _hash_children(self, node: TokenRange) -> bytes:
+        width = node.last - node.first + 1
+        level = (TOKEN_BITS + 1 - width.bit_length()) // LEVEL_BITS
+        if width == 1 or width != 2**TOKEN_BITS // FAN_OUT**level or node.first % width:
+            raise ValueError(f"{node} is not a tree node with children; pass the full range or diff_children()'s nodes")
+        if level < self._tree.depth:
+            hashes = self._tree.node_hashes(level + 1, np.arange(FAN_OUT, dtype="u4") + node.first // width * FAN_OUT)
+        else:  # Below the leaves, the node's keys form a tree of their own once their common prefix is shifted out.
+            rows = _build_rows(_select_entries(self._get_entries(), node))
+            tokens = rows.tokens << np.uint64(LEVEL_BITS * level)
+            hashes = HashTree.build(RowDigests(tokens, rows.versions, rows.digests), 1).node_hashes(1)
+        return hashes.astype("<u8").tobytes()
+
+
+def _frame_hashes(nodes: Sequence[TokenRange], hashes: bytes) -> bytes:
+    """Add the header and a checksum. It covers the nodes too, so that peers notice if their descents diverge."""
+    bounds = np.array([(node.first, node.last) for node in nodes], "<u8").tobytes()
+    return _HEADER + hashes + xxh3_64_digest(bounds + hashes)
+
+
+def _select_entries(entries: list[_Entry[Key]], part: TokenRange) -> list[_Entry[Key]]:
+    return entries[bisect_left(entries, (part.first,)) : bisect_left(entries, (part.last + 1,))]
+
+
+def _build_rows(entries: list[_Entry[Key]]) -> RowDigests:
+    return RowDigests.from_lists([entry[0] for entry in entries], [0] * len(entries), [entry[2] for entry in entries])
+
+
+def _build_entry(pair: object) -> _Entry[Any]:
     match pair:  # Unpacking would accept a string of two characters as a pair.
         case (str() | bytes() as key, str() | bytes() as value):
-            return [part.encode() if isinstance(part, str) else part for part in (key, value)]
+            key_bytes, value_bytes = [part.encode() if isinstance(part, str) else part for part in (key, value)]
+            return hashing.token_of(key_bytes), key_bytes, hashing.row_digest(key_bytes, 0, False, value_bytes), key
     raise TypeError(f"each item of pairs must be a (key, value) pair of str or bytes, got {pair!r:.80}")

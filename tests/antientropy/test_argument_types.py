@@ -93,6 +93,12 @@ FUNCTIONS: dict[str, tuple[Callable[..., object], type[Exception], WrongValues]]
     ),
     "MerkleTree": (MerkleTree, TypeError, {"pairs": [None, "ab", {"key": 1}]}),
     "diff": (TREE.diff, TypeError, {"other": [TREE.to_bytes()]}),
+    "hash_children": (TREE.hash_children, TypeError, {"nodes": NOT_RANGES}),
+    "diff_children": (
+        partial(TREE.diff_children, nodes=[], hashes=TREE.hash_children([])),
+        TypeError,
+        {"nodes": NOT_RANGES, "hashes": ["MKT", 12, None]},
+    ),
     "keys_in": (TREE.keys_in, TypeError, {"ranges": NOT_RANGES}),
     "from_bytes": (MerkleTree.from_bytes, TypeError, {"data": ["MKT", None]}),
     "SharedMap": (partial(with_gossiper(SharedMap, Gossiper), name="flags"), TypeError, MAP_ARGUMENTS),

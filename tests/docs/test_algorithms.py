@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from pages import find_code_blocks
@@ -14,6 +15,8 @@ IMPORT_CHECK = "import sys; assert not {'grpc', 'google.protobuf'} & set(sys.mod
 
 
 @pytest.mark.parametrize("index", range(len(find_code_blocks(PAGE))))
-def test_program_prints_the_documented_output_without_importing_grpc(index: int) -> None:
-    program = VIRTUAL_TIME + find_code_blocks(PAGE)[index] + IMPORT_CHECK
-    assert subprocess.check_output([sys.executable, "-c", program], text=True) == find_code_blocks(PAGE, "text")[index]
+def test_program_prints_the_documented_output_without_importing_grpc(index: int, tmp_path: Path) -> None:
+    program = tmp_path / "program.py"  # The descent starts a second process, which may have to import the program.
+    program.write_text(VIRTUAL_TIME + find_code_blocks(PAGE)[index] + IMPORT_CHECK)
+    output = subprocess.check_output([sys.executable, program], text=True, timeout=60)
+    assert output == find_code_blocks(PAGE, "text")[index]
