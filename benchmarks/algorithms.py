@@ -5,10 +5,14 @@ because ``benchmarks.gossip.exchange`` times it in the same way, beside other li
 
 The detector has a full history. The store has 1,000,000 rows: ``build`` indexes it from scratch, ``update`` applies a
 batch of 1,000 writes, and ``copy`` takes the snapshot that a repair needs, followed by one write.
+
+The public ``MerkleTree`` has 100,000 keys. Its descent is the loop of ``docs/algorithms.md``, and the bytes are those
+of both directions, for the worst of 1,000 changed keys.
 """
 
 from __future__ import annotations
 
+import copy
 import itertools
 import json
 import os
@@ -21,6 +25,7 @@ from typing import Any, Final
 import numpy as np
 import pytest
 
+from antientropy import MerkleTree, TokenRange
 from antientropy.core.merkle import HashTree, choose_depth
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import SketchBank, choose_width
@@ -33,8 +38,12 @@ from gossiper import PhiAccrualFailureDetector
 MEMBERS: Final = (10, 100, 1_000)
 ROWS: Final = 1_000_000
 BATCH_ROWS: Final = 1_000
+KEYS: Final = 100_000
+CHANGED_KEYS: Final = 1_000
+DESCENT_LEVELS: Final = 4
 TIMEOUT_SECONDS: Final = 600
 IN_INDEX_GROUP: Final = pytest.mark.benchmark(group=f"Merkle tree and sketches of {ROWS:,} rows")
+IN_KEYS_GROUP: Final = pytest.mark.benchmark(group=f"MerkleTree of {KEYS:,} keys")
 
 
 @pytest.mark.benchmark(group="digest exchange, with the bytes before gzip")
@@ -121,6 +130,50 @@ def test_copy_both(benchmark: Any, rows: RowDigests) -> None:
         return snapshot
 
     benchmark(copy_and_write)
+
+
+@pytest.fixture(scope="module")
+def pairs() -> dict[str, str]:
+    return {f"key {number}": "value" for number in range(KEYS)}
+
+
+@IN_KEYS_GROUP
+def test_rebuild_from_keys(benchmark: Any, pairs: dict[str, str]) -> None:
+    tree = benchmark.pedantic(MerkleTree, (pairs,), rounds=5)
+    benchmark.extra_info.update(bytes=len(tree.to_bytes()))
+
+
+@IN_KEYS_GROUP
+def test_update_one_key(benchmark: Any, pairs: dict[str, str]) -> None:
+    tree, keys = MerkleTree(pairs), iter(pairs)
+    benchmark.pedantic(lambda: tree.__setitem__(next(keys), "changed"), rounds=CHANGED_KEYS)
+
+
+@IN_KEYS_GROUP
+def test_descend_to_one_key(benchmark: Any, pairs: dict[str, str]) -> None:
+    local = MerkleTree(pairs)
+    remote, keys, sizes_bytes = copy.copy(local), iter(pairs), []
+
+    def change_next_key() -> tuple[tuple[str], dict[str, object]]:
+        key = next(keys)
+        remote[key] = "changed"
+        return (key,), {}
+
+    def descend(key: str) -> None:
+        nodes, size_bytes = [TokenRange.full()], 0
+        for _ in range(DESCENT_LEVELS):
+            request, reply = local.hash_children(nodes), remote.hash_children(nodes)
+            size_bytes += len(request) + len(reply)
+            remote.diff_children(nodes, request)
+            nodes = local.diff_children(nodes, reply)
+        assert key in local.keys_in(nodes)
+        sizes_bytes.append(size_bytes)
+
+    def restore(key: str) -> None:
+        remote[key] = pairs[key]
+
+    benchmark.pedantic(descend, setup=change_next_key, teardown=restore, rounds=CHANGED_KEYS)
+    benchmark.extra_info.update(bytes=max(sizes_bytes))
 
 
 def measure(pytest_arguments: list[str]) -> list[Json]:
