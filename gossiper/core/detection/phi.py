@@ -188,7 +188,7 @@ def _deviations_to_phi(deviations: float) -> float:
     """Return -log10 of the probability that a standard normal variable exceeds ``deviations``."""
     if deviations <= _DEVIATIONS_EXACT_MAX:
         return 0.0 - math.log10(math.erfc(deviations / math.sqrt(2.0)) / 2.0)  # Subtracting from 0.0 avoids -0.0.
-    return (deviations**2 / 2.0 + math.log(deviations * math.sqrt(2.0 * math.pi))) * PHI_FACTOR
+    return (deviations * deviations / 2.0 + math.log(deviations * math.sqrt(2.0 * math.pi))) * PHI_FACTOR
 
 
 @lru_cache(maxsize=16)
@@ -217,6 +217,12 @@ class PhiEstimator:
         """Return an estimator for heartbeats that are pushed once per interval, of which none has arrived yet."""
         window = ArrivalWindow(first_interval_seconds=interval_seconds, interval_seconds_max=2 * interval_seconds)
         return cls(threshold, model, window)
+
+    @classmethod
+    def for_gossip(cls, threshold: float, interval_seconds: float) -> PhiEstimator:
+        """Return Cassandra's estimator for relayed heartbeats, which assumes a first gap of two intervals."""
+        window = ArrivalWindow(first_interval_seconds=2 * interval_seconds, interval_seconds_max=2 * interval_seconds)
+        return cls(threshold, ExponentialModel(), window)
 
     def phi(self, silence_seconds: float) -> float:
         """Return the phi after ``silence_seconds`` of silence."""
