@@ -17,7 +17,15 @@ from benchmarks.peers import CASSANDRA
 from benchmarks.support.common import RESULTS, ROOT, Json, format_bytes, format_environment
 from benchmarks.support.digest_tables import format_all_tables, format_summary
 from benchmarks.support.engines import MONITORS
-from benchmarks.support.plots import Series, draw_detector_quality, draw_digests, draw_plot, draw_spread, group_by_peer
+from benchmarks.support.plots import (
+    Series,
+    draw_detector_quality,
+    draw_digests,
+    draw_phi_models,
+    draw_plot,
+    draw_spread,
+    group_by_peer,
+)
 from benchmarks.support.states import Difference
 
 DOCUMENTS: Final = (ROOT / "docs" / "measured.md", ROOT / "README.md")
@@ -116,7 +124,7 @@ def replace_sections(text: str, sections: dict[str, str]) -> str:
 
 
 def draw_plots(results: Json, directory: Path) -> None:
-    """Draw the plots of ``docs/measured.md`` and the README into ``directory``."""
+    """Draw the plots of the documentation and the README into ``directory``."""
     peers = results["peers"]
     draw_digests(directory / "digest-bytes.svg", _select(results["digests"]["cases"], addresses="ipv4"))
     title = "Gossip per member and second (modelled),\nif each member changes a value every 10 s"
@@ -128,6 +136,7 @@ def draw_plots(results: Json, directory: Path) -> None:
     draw_plot(directory / "idle-cpu.svg", collect_idle_cpu(results["processes"]), title, "Members", is_bytes=False)
     draw_detector_quality(directory / "detector-quality.svg", results["detector_quality"]["traces"])
     draw_spread(directory, results["spread"]["cases"])
+    draw_phi_models(directory / "phi-models.svg")
 
 
 def main() -> None:

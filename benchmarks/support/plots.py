@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
 from benchmarks.support.common import Json, format_bytes
+from gossiper import PhiAccrualFailureDetector
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -16,6 +18,24 @@ if TYPE_CHECKING:
 
 #: For each library, the measured value at each size.
 Series = dict[str, dict[int, float]]
+
+#: The color of each library in all plots. The variants of one library differ in their markers and line styles.
+LIBRARY_COLORS: Final = {
+    "gossiper": "tab:blue",
+    "Cassandra": "tab:orange",
+    "Akka": "tab:green",
+    "memberlist": "tab:purple",
+    "kinship": "tab:brown",
+    "riblt": "tab:red",
+    "negentropy": "tab:olive",
+}
+_MARKERS: Final = "os^vDx"
+_LINE_STYLES: Final = ("-", "--", "-.", ":")
+
+
+def get_color(label: str) -> str:
+    """Return the color of the library that ``label`` starts with, as in "Cassandra, if it used gzip"."""
+    return LIBRARY_COLORS[re.split(r"\W", label)[0]]
 
 
 def group_by_peer(entries: list[Json], size_key: str, value_key: str) -> Series:
@@ -38,12 +58,20 @@ def _open_figure(path: Path, width_inches: float, height_inches: float) -> Itera
         figure.savefig(path, metadata={"Date": None, "Creator": None})
 
 
-def _draw_lines(axes: Axes, series: Series, *, suffix: str = "", linestyle: str = "-") -> None:
+def _draw_lines(axes: Axes, series: Series, *, library: str = "", suffix: str = "", linestyle: str = "") -> None:
+    """Draw each series in the color of its library, which is ``library`` if the names are only its variants."""
+    colors = [get_color(library or name) for name in series]
     for number, (name, values) in enumerate(series.items()):
         points = sorted((size, value) for size, value in values.items() if size)
-        # The markers are hollow, so that a line does not hide another with the same figures.
-        style = {"color": f"C{number}", "marker": "os^vDx"[number], "fillstyle": "none", "linestyle": linestyle}
-        axes.plot(*zip(*points, strict=True), label=name + suffix, **style)  # type: ignore[arg-type]  # all are strings
+        variant = colors[:number].count(colors[number])
+        axes.plot(
+            *zip(*points, strict=True),
+            label=name + suffix,
+            color=colors[number],
+            linestyle=linestyle or _LINE_STYLES[variant],
+            marker=_MARKERS[number],
+            fillstyle="none",  # A line must not hide another with the same figures.
+        )
 
 
 def _format_axes(axes: Axes, series: Series, title: str, x_label: str, *, is_bytes: bool) -> None:
@@ -77,7 +105,7 @@ def draw_digests(path: Path, cases: list[Json]) -> None:
             axes = figure.add_subplot(row_count, 2, number, sharey=figure.axes[0] if figure.axes else None)
             selected = [case for case in cases if case["scenario"] == scenario]
             series = group_by_peer(selected, "members", "gzip_bytes")
-            _draw_lines(axes, series, suffix=", after gzip")
+            _draw_lines(axes, series, suffix=", after gzip", linestyle="-")
             _draw_lines(axes, group_by_peer(selected, "members", "bytes"), suffix=", before gzip", linestyle=":")
             _format_axes(axes, series, f"{scenario}\n({unit})", "Members", is_bytes=True)
         # The figures of a small cluster would leave the shared axis with a single label.
@@ -104,17 +132,17 @@ def draw_spread(directory: Path, cases: list[Json]) -> None:
         series.setdefault(case["method"], {})[case["members"]] = case["rounds"]
     with _open_figure(directory / "spread-rounds.svg", 8, 4) as figure:
         axes = figure.subplots()
-        _draw_lines(axes, series)
+        _draw_lines(axes, series, library="gossiper")
         axes.plot(sizes, [math.log2(size) for size in sizes], color="0.5", linestyle=":", label="log2 N")
         _format_axes(axes, series, "Rounds until all members have a change", "Members (N)", is_bytes=False)
         axes.set(ylabel="Rounds", ylim=(-0.5, None))  # The axis would hide the line of the rumour.
         axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
     with _open_figure(directory / "spread-informed.svg", 8, 4) as figure:
         axes = figure.subplots()
-        for case in cases:
-            if case["members"] == sizes[-1]:
-                curve = case["rounds_by_percentage"]
-                axes.plot(list(curve.values()), list(map(int, curve)), label=case["method"])
+        for number, case in enumerate(case for case in cases if case["members"] == sizes[-1]):
+            curve, style = case["rounds_by_percentage"], _LINE_STYLES[number]
+            rounds, percentages = list(curve.values()), list(map(int, curve))
+            axes.plot(rounds, percentages, label=case["method"], color=get_color("gossiper"), linestyle=style)
         axes.set(title=f"Share of {sizes[-1]:,} members that have a change", xlabel="Rounds since the change")
         axes.yaxis.set_major_formatter("{x:.0f} %")
         axes.grid(color="0.9")
@@ -136,7 +164,7 @@ def draw_detector_quality(path: Path, traces: list[Json]) -> None:
                     quality["detection_seconds"],
                     quality["mistakes_per_hour"],
                     "os^D"[index],
-                    color=f"C{index}",
+                    color="0.4" if name.startswith("fixed") else get_color(name),
                     label=name,
                     markersize=(8, 14, 12, 9)[index],
                     markeredgewidth=1.5,
@@ -151,3 +179,37 @@ def draw_detector_quality(path: Path, traces: list[Json]) -> None:
         figure.legend(
             *figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=3, title=title, frameon=False
         )
+
+
+def _compute_phis(silences: list[float], options: dict[str, Any]) -> list[float]:
+    """Return the phi after each silence that follows a minute of punctual heartbeats."""
+    now = 0.0
+    detector = PhiAccrualFailureDetector(1.0, clock=lambda: now, **options)
+    for _ in range(60):
+        now += 1
+        detector.record_heartbeat()
+    arrived_at, phis = now, []
+    for seconds in silences:
+        now = arrived_at + seconds
+        phis.append(detector.phi)
+    return phis
+
+
+def draw_phi_models(path: Path) -> None:
+    """Draw phi against the silence for the three detectors of ``docs/algorithms.md``."""
+    detectors: dict[str, dict[str, Any]] = {
+        "default": {},
+        "deviation_seconds_min=1": {"deviation_seconds_min": 1},
+        'model="exponential"': {"model": "exponential"},
+    }
+    silences = [step / 50 for step in range(1001)]
+    with _open_figure(path, 8, 4) as figure:
+        axes = figure.subplots()
+        for (label, options), style in zip(detectors.items(), _LINE_STYLES, strict=False):
+            axes.plot(silences, _compute_phis(silences, options), style, label=label, color=get_color("gossiper"))
+        axes.axhline(8, color="0.5", linestyle=":", label="threshold")
+        axes.set(title="Phi after a minute with one heartbeat per second", xlabel="Silence, s", ylabel="Phi")
+        axes.set(xlim=(0, 20), xticks=range(0, 21, 2), ylim=(-0.3, 12))
+        axes.grid(color="0.9")
+        axes.spines[["top", "right"]].set_visible(False)
+        axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)

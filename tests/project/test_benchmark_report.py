@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 from benchmarks import __main__ as runner
 from benchmarks import report
 from benchmarks.support.common import RESULTS, Json
+from benchmarks.support.plots import LIBRARY_COLORS
 
 pytestmark = pytest.mark.slow
 
@@ -20,6 +22,20 @@ def test_stored_results_can_be_rendered(tmp_path: Path) -> None:
     assert report.build_sections(results)
     report.draw_plots(results, tmp_path)
     assert {path.name for path in tmp_path.iterdir()} == {path.name for path in report.PLOTS.iterdir()}
+    for directory in tmp_path, report.PLOTS:
+        colors = find_legend_colors(directory)
+        assert all(len(colors[library]) == 1 for library in LIBRARY_COLORS), colors
+        assert len(set.union(*(colors[library] for library in LIBRARY_COLORS))) == len(LIBRARY_COLORS), colors
+
+
+def find_legend_colors(directory: Path) -> dict[str, set[str]]:
+    """Return the colors of the legend entries in all plots, by the first word of their labels."""
+    colors: dict[str, set[str]] = {}
+    for path in directory.iterdir():
+        legend = path.read_text().partition('id="legend_1"')[2]
+        for color, word in re.findall(r'(?s)id="line2d_.*?stroke: (#\w+).*?<text[^>]*>(\w+)', legend):
+            colors.setdefault(word, set()).add(color)
+    return colors
 
 
 class FakeRun:
