@@ -77,6 +77,24 @@ def test_events_are_beside_the_members_on_a_desktop_and_below_them_on_a_phone(si
             assert events["top"] > members["bottom"]
 
 
+def test_matrix_shows_its_findings_above_the_partitions_on_a_laptop(site: Site) -> None:
+    page, members = site.page, [site.cluster.start_node() for _ in range(5)]
+    site.cluster.wait_until(lambda: len(site.observer.members(alive=True)) == 6)
+    site.cluster.stop(members[-1])
+    holder = {"partitions": "c" * 256, "alive": True, "state": "normal", "rack": "rack1", "replication_factor": 3}
+    holders = [holder | {"endpoint": member.endpoint} for member in site.observer.members()]
+    ring = {"members": holders, "created": True, "replication_factor": 3, "lost": []}
+    ring |= {"rows_streamed": 0, "rows_dropped": 0}
+    with closing(WebListener(WebPage(site.observer, ring=lambda: ring), "0")) as listener:
+        page.set_viewport_size({"width": 1366, "height": 850})
+        page.goto(f"http://{listener.address}/")
+        expect(page.locator("#holders svg")).to_have_count(6)
+        expect(page.locator("#findings")).to_contain_text("is down according to all others")
+        for name in "#map", "#findings", "#cell", "#ring":
+            expect(page.locator(name)).to_be_in_viewport(ratio=1)
+        page.goto("about:blank")
+
+
 def test_events_survive_a_reload_and_a_reconnection_without_duplicates(site: Site) -> None:
     page, address = site.page, site.page.url
     broadcasts = page.locator("#events li > span", has_text="broadcast")
