@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from enum import Enum
+from typing import Final
 
 
 class Strategy(Enum):
-    """A way to find differing rows. A repair always starts with ``AUTO``, and reports which of the others it used."""
+    """A way to find differing rows. By default, a repair starts with ``AUTO``, and reports which others it used."""
 
     AUTO = "auto"
     """Choose the strategy that needs the fewest bytes, based on an estimate of the difference."""
@@ -16,6 +17,10 @@ class Strategy(Enum):
     """Descend the hash trees by two levels per round trip, then list the rows of the differing leaves."""
     ROWS = "rows"
     """List the token and version of every row in the range."""
+
+
+#: The values of ``RepairOptions.strategy``, and the strategy with which each of them starts a search.
+STRATEGIES_BY_OPTION: Final = {"sketch": Strategy.AUTO, "tree": Strategy.DESCENT}
 
 
 class RepairMode(Enum):

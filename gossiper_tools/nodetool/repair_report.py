@@ -359,7 +359,12 @@ def format_statistics(update: RepairUpdate, mode: str, *, verbose: bool) -> list
         rows.append(("Stores compared", str(update.store_count)))
     elif update.compared_endpoints:
         rows.append(("Nodes compared", str(len(update.compared_endpoints))))
+    if update.strategy and (verbose or (streams_rows and update.strategy == "tree")):
+        rows.append(("Strategy", to_single_line(update.strategy)))
     if verbose:
+        levels = zip(update.tree_nodes_compared, update.tree_nodes_differing, strict=False)
+        for level, (compared, differing) in enumerate(levels, start=1):
+            rows.append((f"Tree level {level}", f"{compared:,} tree nodes compared, {differing:,} differed"))
         if streams_rows:
             rows.append(("Minimum possible", format_rows(statistics.rows_optimal)))
         rows.append(("Round trips", f"{statistics.round_trips:,} ({format_count(statistics.requests, 'request')})"))
@@ -527,11 +532,12 @@ def _flow_to_json(flow: FlowPreview) -> dict[str, Any]:
     }
 
 
-def check_outcome(update: RepairUpdate, options: Options, *, exit_code: bool) -> None:
+def check_outcome(update: RepairUpdate, options: Options, *, exit_code: bool, strategy: str) -> None:
     """Raise an error if the outcome of a repair calls for a nonzero exit status.
 
     Raises:
-        NodetoolError: The repair did not complete, or ``exit_code`` is set and the replicas may differ.
+        NodetoolError: The repair did not complete or ignored ``strategy``, or ``exit_code`` is set and the replicas may
+            differ.
     """
     message = to_single_line(update.message)
     if not options.json and any(fault.reason in update.message for fault in update.faults):
@@ -545,6 +551,11 @@ def check_outcome(update: RepairUpdate, options: Options, *, exit_code: bool) ->
         raise NodetoolError(
             f"skipped {format_count(count, 'range')} of the requested tokens that this node does not hold; repair "
             "them on their replicas, which 'nodetool ring' lists in a sharded cluster",
+            ExitStatus.PARTIAL_SUCCESS,
+        )
+    if strategy == "tree" and update.strategy != strategy:
+        raise NodetoolError(
+            "the repair completed, but a coordinator ignored --strategy tree; upgrade the nodes that run 0.3.0",
             ExitStatus.PARTIAL_SUCCESS,
         )
     if exit_code and has_differences(update):

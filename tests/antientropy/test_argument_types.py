@@ -63,7 +63,7 @@ FUNCTIONS: dict[str, tuple[Callable[..., object], type[Exception], WrongValues]]
     "RepairOptions": (
         RepairOptions,
         TypeError,
-        {"mode": ["preview", None], "token_ranges": NOT_RANGES, "parent_id": [1]}
+        {"mode": ["preview", None], "token_ranges": NOT_RANGES, "parent_id": [1], "strategy": [None]}
         | dict.fromkeys(["peers", "datacenters"], NOT_STRINGS)
         | dict.fromkeys(["primary_only", "full", "force", "trace", "further_keys"], NOT_BOOL),
     ),

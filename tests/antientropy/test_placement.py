@@ -138,6 +138,16 @@ def test_ten_lost_rows_move_ten_rows_with_one_scan_per_node_and_a_check() -> Non
         assert sum((await nodes[0].service.describe("kv")).held_ratios.values()) == 3
 
 
+def test_descent_finds_lost_rows() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = await start(cluster, 3, "abc")
+        nodes[0].rows.popitem()
+        result = await nodes[0].repair(strategy="tree")
+        assert (result.state, result.strategy, result.tree_nodes_differing[0]) == (RepairState.COMPLETED, "tree", 1)
+        assert are_placed(nodes)
+
+
 def test_named_tokens_are_repaired_from_a_node_that_does_not_own_them() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:

@@ -317,6 +317,22 @@ def read_repair_ids(release: Release, node: LocalNode) -> set[str]:
     }
 
 
+def check_strategy_is_reported(release: Release, node: LocalNode) -> None:
+    """Check that the checkout's nodetool notices whether a coordinator of ``release`` has applied ``--strategy``."""
+    command = [
+        *NEW.prefix,
+        sys.executable,
+        "-m",
+        "gossiper_tools.nodetool",
+        "-p",
+        node.port,
+        "repair",
+        "--strategy=tree",
+    ]
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_SECONDS_MAX)
+    assert (result.returncode, "ignored" in result.stderr) == ((0, False) if release is NEW else (4, True)), result
+
+
 def test_kvstore_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
     # Without automatic repairs, the writes that a node has missed are left to the repair that the test runs.
     nodes = [LocalNode(tmp_path / name, repair_period_seconds=0) for name in NAMES]
@@ -340,6 +356,7 @@ def test_kvstore_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, exit_
             assert read_repair_ids(release, node) >= repair_ids
             assert read_host_ids(release, node) == host_ids
             assert release.run_nodetool(node, "repair")["rows_moved"] > 0
+            check_strategy_is_reported(release, node)
             for tool_release, target in pair_nodetools(nodes, old):
                 assert read_host_ids(tool_release, target) == host_ids
                 expected = acknowledged.copy()

@@ -92,6 +92,7 @@ class TreeSearch:
         rows_by_strategy: The number of rows found by descents and by listings.
         complete_to: The last token that the search covers. It is below ``TOKEN_MAX`` if too many rows differ.
         inconsistent_nodes: The number of nodes that have different hashes on the two replicas despite equal rows.
+        node_counts: The number of nodes whose hashes were compared, by their level and by whether they differed.
     """
 
     def __init__(self, snapshot: SearchSnapshot, *, salt: int, rows_max: int) -> None:
@@ -106,6 +107,7 @@ class TreeSearch:
         self.rows_by_strategy: Counter[Strategy] = Counter()
         self.complete_to = TOKEN_MAX
         self.inconsistent_nodes = 0
+        self.node_counts: Counter[tuple[int, bool]] = Counter()
 
     @property
     def is_finished(self) -> bool:
@@ -164,7 +166,7 @@ class TreeSearch:
                 f"wrong number of nodes in the hashes reply: expected {len(descent.nodes)}, got {len(reply.masks)}"
             )
         is_different = (reply.masks[:, None] >> np.arange(FAN_OUT, dtype=np.uint16)) & np.uint16(1) != 0
-        children = _list_children(descent.nodes)[is_different]
+        children = self._select_children(descent.level, descent.nodes, is_different)
         if is_at_leaves(request, reply.leaf_level):
             self._queue_listing(
                 _Listing(LEVEL_BITS * (descent.level + 1), children, 0, descent.with_digests, is_known_to_differ=True),
@@ -176,7 +178,7 @@ class TreeSearch:
                 f"wrong number of hashes in the hashes reply: expected {len(children)} sets, got {len(reply.hashes)}"
             )
         local_hashes = child_hashes(self._snapshot.tree, descent.level + 1, children, self._salt)
-        differing_grandchildren = _list_children(children)[local_hashes != reply.hashes]
+        differing_grandchildren = self._select_children(descent.level + 1, children, local_hashes != reply.hashes)
         level = descent.level + 2
         if level >= min(self._snapshot.tree.depth, reply.leaf_level):
             self._queue_listing(
@@ -184,6 +186,13 @@ class TreeSearch:
             )
         else:
             self._queue_descent(level, differing_grandchildren, with_digests=descent.with_digests)
+
+    def _select_children(self, level: int, nodes: Indices, is_different: NDArray[np.bool_]) -> Indices:
+        """Return the differing children of `nodes`, and count the comparisons. `is_different` has shape (n, 16)."""
+        children = _list_children(nodes)[is_different]
+        self.node_counts[level + 1, True] += len(children)
+        self.node_counts[level + 1, False] += is_different.size - len(children)
+        return children
 
     def _queue_descent(self, level: int, nodes: Indices, *, with_digests: bool) -> None:
         nodes = self._nodes_within_limit(LEVEL_BITS * level, nodes)

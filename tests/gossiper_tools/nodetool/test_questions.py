@@ -128,6 +128,19 @@ async def test_keys_are_listed_and_one_repair_is_one_row(nodes: InProcessNodes, 
     assert "1 of 256" in (await nodes.nodetool(a, "repair", "-st", first, "-et", last)).out
 
 
+async def test_descent_is_summed_over_the_coordinators(nodes: InProcessNodes) -> None:
+    a, *_ = cluster = await nodes.start_cluster("a", "b", "c", replication_factor=2, repair_period_seconds=0)
+    keys = [b"key%d" % number for number in range(100)]
+    # One key for each pair of replicas, so that each is found by another session.
+    write_one_copy(cluster, list({frozenset(a.sharded.replicas(key)): key for key in keys}.values()))
+    preview = (await nodes.nodetool(a, "repair", "--strategy=tree", "--preview", "--output=json")).json
+    assert (preview["strategy"], set(preview["tree_nodes_differing"])) == ("tree", {3})
+    result = await nodes.nodetool(a, "repair", "--strategy=tree", "-v")
+    assert (result.status, result.err) == (0, "")
+    assert re.search(r"Strategy +: tree\n.* 1 +: 48 \D+ 3 ", result.out), result.out
+    assert (await nodes.nodetool(a, "repair", "--validate", "--exit-code")).status == 0
+
+
 @pytest.mark.parametrize(("count", "key_bytes", "listed_count"), [(12_000, 8, 10_000), (3_000, 500, 2**20 // 500)])
 async def test_further_keys_are_bounded(nodes: InProcessNodes, count: int, key_bytes: int, listed_count: int) -> None:
     cluster = await nodes.start_cluster("a", "b", "c", replication_factor=2, repair_period_seconds=0)
@@ -184,6 +197,17 @@ async def test_key_of_a_replicator_can_have_any_type(
         assert (await run_nodetool(capsys, *command, "--validate", "--exit-code", port=port)).status == 3
         result = await run_nodetool(capsys, *command, port=port)
     assert (result.status, result.err, set(stores[1].rows)) == (0, "", set(keys))
+
+
+async def test_replicator_descends_its_tree(capsys: pytest.CaptureFixture[str]) -> None:
+    stores, seeds = [Store({"city": (1, "Paris")}), Store({})], tuple[str, ...]()
+    async with AsyncExitStack() as stack:
+        for store in stores:
+            store.attach(AsyncGossiper(GossipConfig.local(seeds=seeds)))
+            seeds = ((await stack.enter_async_context(store.member)).endpoint,)
+        await wait_until(lambda: all(len(store.member.members(alive=True)) == 2 for store in stores))
+        result = await run_nodetool(capsys, "-h", seeds[0], "repair", "--strategy=tree", "--output=json")
+    assert (result.status, result.json["strategies"], stores[1].rows) == (0, {"descent": 1}, stores[0].rows)
 
 
 @pytest.mark.parametrize(("queried", "factor"), [("coordinator", 2), ("participant", 3), ("third node", 2)])
