@@ -27,7 +27,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 from typing import Final
@@ -360,6 +360,8 @@ class RingSimulation:
 
     def _spawn_repair(self, node: Node, options: RepairOptions) -> asyncio.Task[None]:
         rows = {other: list(other.rows.values()) for other in self.machines.values()}
+        # The strategies alternate, so that no random choice depends on them.
+        options = replace(options, strategy="tree" if len(self._history) % 2 else "sketch")
         repair = Repair(node, options, _get_time(), rows)
 
         def finish(_: object) -> None:
