@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+from itertools import pairwise
 from pathlib import Path
 
 COMMAND = [sys.executable, "-m", "gossiper_tools.kvstore", "demo", "--rows", "3000", "--interval-seconds", "0.1"]
@@ -24,5 +25,8 @@ def test_demo_ends_with_identical_replicas_and_cleans_up(tmp_path: Path) -> None
     assert first_phi < 8 <= last_phi
     roots = re.findall(r"node\d: root hash (\w+)", process.stdout)
     assert [last_line.endswith(root) for root in roots] == [True, True, False, True, True, True]
-    assert len(lines) < 77, "the demo should stay short"
+    levels = re.findall(r"level \d: (\d+) tree nodes compared, (\d+) differed", process.stdout)
+    assert levels[0] == ("16", "16")
+    assert all(int(below[0]) == 16 * int(above[1]) for above, below in pairwise(levels))
+    assert len(lines) < 84, "the demo should stay short"
     assert [path for path in tmp_path.rglob("*") if not path.is_dir()] == [], "only the socket directory may remain"

@@ -130,6 +130,7 @@ class Demo:
         self._show_root_hashes(distinct_count=2)
 
         self._start_step("Merkle trees: repair the rows that differ")
+        self._show_descent(first)
         lines = self._show_nodetool(first, "repair")
         for label in ("Rows that differed", "Rows streamed"):
             if _parse_summary_value(label, lines) != CHANGED_ROW_COUNT:
@@ -204,6 +205,20 @@ class Demo:
             # The report has the watcher's phi of the conviction only once both nodes have learned of that.
             wait_until(lambda: all(node.alive_count() == 2 for node in others), f"{hung.name} is not DOWN")
             self._print(f"{_format_phi(_read_phi(client)[hung.peers])}, convicted by its monitors")
+
+    def _show_descent(self, node: LocalNode) -> None:
+        """Print the levels of a descent. It is a preview, so that the differences remain for the repair."""
+        arguments = ("repair", "--preview", "--strategy", "tree")
+        result = json.loads(self._run_nodetool(node, *arguments, "--output", "json"))
+        if result["rows_differing"] != CHANGED_ROW_COUNT:
+            raise DemoError(f"the descent found {result['rows_differing']} rows instead of {CHANGED_ROW_COUNT}")
+        self._print(f"`nodetool {' '.join(arguments)}` follows the hashes that differ:")
+        levels = zip(result["tree_nodes_compared"], result["tree_nodes_differing"], strict=True)
+        for level, (compared, differing) in enumerate(levels, start=1):
+            self._print(f"  level {level}: {compared:,} tree nodes compared, {differing:,} differed")
+        self._print(f"Listing the rows of those leaves finds the {CHANGED_ROW_COUNT} that differ.")
+        self._print(f"That took {result['find_bytes']:,} bytes, including the row digests that a preview adds.")
+        self._print("By default, a repair finds the rows with sketches instead:")
 
     def _show_root_hashes(self, *, distinct_count: int) -> None:
         roots = self._fetch_root_hashes()
