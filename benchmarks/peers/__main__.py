@@ -3,7 +3,8 @@
 Usage: ``python -m benchmarks.peers [--rows N] [--differences N,...] [--json]``
 
 All libraries get the same base rows. Each figure is the median of five sets of changed rows, because the size of a
-sketch depends on their hashes. Cassandra sends a complete Merkle tree however many rows differ.
+sketch depends on their hashes. Cassandra sends a complete Merkle tree however many rows differ. The row
+"gossiper, tree" is a repair with ``--strategy tree``.
 ``benchmarks/peers/__init__.py`` lists the required tools.
 """
 
@@ -29,10 +30,10 @@ _FULL_RANGE: Final = TokenRange.full()
 
 def measure_differences(rows: int, counts: list[int], directory: Path) -> list[Json]:
     """Measure the bytes that each library needs to find the updated rows, for each entry of ``counts``."""
-    repairs = asyncio.run(repair.measure(rows, counts, 0))["repairs"]
     results = [
-        {"peer": "gossiper", "differences": case["differences"], "bytes": case["find_bytes"]}
-        for case in repairs
+        {"peer": name, "differences": case["differences"], "bytes": case["find_bytes"]}
+        for name, strategy in (("gossiper", "sketch"), ("gossiper, tree", "tree"))
+        for case in asyncio.run(repair.measure(rows, counts, 0, strategy))["repairs"]
         if case["kind"] != "missing"
     ]
     create_stores([directory / "rows"], rows)

@@ -33,7 +33,16 @@ from typing import Any, Final
 import grpc.aio
 import numpy as np
 
-from antientropy import FixedMembership, LmdbRowStore, RepairConfig, RepairService, RepairState, Row, TokenRange
+from antientropy import (
+    FixedMembership,
+    LmdbRowStore,
+    RepairConfig,
+    RepairOptions,
+    RepairService,
+    RepairState,
+    Row,
+    TokenRange,
+)
 from benchmarks.support.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
 from benchmarks.support.relay import Relay
 from benchmarks.support.rows import KEY_BYTES, VALUE_BYTES, build_changes, build_row, create_stores
@@ -106,14 +115,14 @@ class Replica:
         await self._server.stop(None)
         self.store.close()
 
-    async def repair(self, has_concurrent_writes: bool = False) -> Json:
+    async def repair(self, has_concurrent_writes: bool = False, strategy: str = "sketch") -> Json:
         """Run a repair with the other replica.
 
         With concurrent writes, the repair may be partial if one replica is far ahead.
         """
         assert self._service is not None
         start_time = time.perf_counter()
-        async for update in self._service.repair("rows"):
+        async for update in self._service.repair("rows", RepairOptions(strategy=strategy)):
             last_update = update
         if last_update.state is not RepairState.COMPLETED and not (
             has_concurrent_writes and last_update.state is RepairState.PARTIAL
@@ -177,7 +186,8 @@ def _call_replica(method: str, *arguments: Any) -> Any:
 class Cluster:
     """Two replicas with the same rows, each in its own process."""
 
-    def __init__(self, paths: list[Path], rows: int) -> None:
+    def __init__(self, paths: list[Path], rows: int, strategy: str) -> None:
+        self._strategy = strategy
         self._rows = rows
         self._changed_count = 0
         spawn = multiprocessing.get_context("spawn")
@@ -231,7 +241,7 @@ class Cluster:
         await self.change_rows(kind, differences)
         await self._call_both("update_index")
         before = sum(relay.bytes_forwarded for relay in self._relays)
-        repair_result = await self._call(0, "repair")
+        repair_result = await self._call(0, "repair", False, self._strategy)
         wire_bytes = sum(relay.bytes_forwarded for relay in self._relays) - before
         digests = await self._call_both("compute_digest")
         row_bytes = repair_result["rows_moved"] * (KEY_BYTES + VALUE_BYTES)
@@ -276,7 +286,7 @@ def _summarize_latency(seconds: list[float]) -> Json:
     return {"writes": len(seconds), "p50_ms": round(float(p50), 3), "p99_ms": round(float(p99), 3)}
 
 
-async def measure(rows: int, differences: list[int], write_rounds: int) -> Json:
+async def measure(rows: int, differences: list[int], write_rounds: int, strategy: str = "sketch") -> Json:
     """Create two replicas, and measure the repair cost and the write latency."""
     memory = _MEMORY_DIRECTORY if _MEMORY_DIRECTORY.is_dir() else None
     with (
@@ -286,7 +296,7 @@ async def measure(rows: int, differences: list[int], write_rounds: int) -> Json:
         paths = [Path(disk_directory) / "rows", Path(memory_directory) / "rows"]
         log_progress(f"creating {rows:,} rows")
         create_stores(paths, rows)
-        cluster = Cluster(paths, rows)
+        cluster = Cluster(paths, rows, strategy)
         try:
             await cluster.start()
             await cluster.warm_up()
