@@ -56,11 +56,11 @@ DEFECTS = {
     "only the coordinator sends strays": ((BatchClient, "_record_response", overlook_strays), 1, "false_completion"),
     "a node with strays receives rows": ((SessionStateMachine, "is_receiver", lambda *_: True), 1, "unowned_merge"),
     "a participant may name other owners": ((Placement, "find_objections", lambda *_: {}), 0, "unowned_merge"),
-    "the owners may change in a repair": ((Placement, "describe_change", lambda *_: ""), 11, "false_completion"),
-    "some owners are enough for a drop": ((Handoff, "finish", trust_absent_owners), 0, "early_drop"),
+    "the owners may change in a repair": ((Placement, "describe_change", lambda *_: ""), 47, "false_completion"),
+    "some owners are enough for a drop": ((Handoff, "finish", trust_absent_owners), 3, "early_drop"),
     "an owner that has failed counts": ((Handoff, "finish", trust_failed_owners), 1, "early_drop"),
-    "merge may omit rows": ((ScannedStore, "check_merged_rows", tolerate_absent_rows), 1, "early_drop"),
-    "a drop may outlast its turn": ((StoreAdapter, "scan", scan_during_drop), 12, "lost_row"),
+    "merge may omit rows": ((ScannedStore, "check_merged_rows", tolerate_absent_rows), 94, "early_drop"),
+    "a drop may outlast its turn": ((StoreAdapter, "scan", scan_during_drop), 21, "lost_row"),
 }
 
 
