@@ -553,13 +553,13 @@ def check_outcome(update: RepairUpdate, options: Options, *, exit_code: bool, st
             "them on their replicas, which 'nodetool ring' lists in a sharded cluster",
             ExitStatus.PARTIAL_SUCCESS,
         )
+    if exit_code and has_differences(update):
+        raise NodetoolError("the replicas differ", ExitStatus.DIFFERENCES)
     if strategy == "tree" and update.strategy != strategy:
         raise NodetoolError(
             "the repair completed, but a coordinator ignored --strategy tree; upgrade the nodes that run 0.3.0",
             ExitStatus.PARTIAL_SUCCESS,
         )
-    if exit_code and has_differences(update):
-        raise NodetoolError("the replicas differ", ExitStatus.DIFFERENCES)
     # A script takes status 0 for replicas that are in sync. If -pr has selected no token, other nodes check them all.
     if exit_code and not _has_compared(update) and update.selected_ratio:
         raise NodetoolError("nothing was compared, because no other replica participated", ExitStatus.PARTIAL_SUCCESS)
