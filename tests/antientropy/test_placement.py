@@ -155,6 +155,8 @@ def test_named_tokens_are_repaired_from_a_node_that_does_not_own_them() -> None:
         everything = [TokenRange.full()]
         equal = (await a.repair(token_ranges=everything, mode=RepairMode.PREVIEW)).statistics
         assert (equal.rows_differing, equal.pairs_equal) == (0, equal.pairs_compared)
+        updates = a.service.repair("kv", RepairOptions(token_ranges=tuple(everything)))
+        assert not [update async for update in updates if "out of sync" in update.message]
         b.rows.clear()
         result = await a.repair(token_ranges=everything)
         assert (result.state, result.selected_ratio, a.rows, b.rows) == (RepairState.COMPLETED, 1, {}, c.rows)
