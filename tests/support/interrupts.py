@@ -69,6 +69,12 @@ def send_signals() -> Iterator[Interrupter]:
     interrupter, started_at = Interrupter(), time.monotonic()
     timeout_seconds, _ = signal.setitimer(signal.ITIMER_REAL, 0)
     previous_handler = signal.signal(signal.SIGALRM, interrupter.handle_signal)
+
+    def handle_timeout(number: int, frame: FrameType | None) -> None:
+        # On a busy machine, another thread can deliver one of the block's signals after its end.
+        if timeout_seconds and time.monotonic() >= started_at + timeout_seconds and callable(previous_handler):
+            previous_handler(number, frame)
+
     gc.disable()  # The handler would otherwise raise in the finalizers of other tests' objects.
     # Python discards an exception that a handler raises in a finalizer, and an interrupted ``open`` leaves its file.
     previous_hook, sys.unraisablehook = sys.unraisablehook, id
@@ -78,9 +84,9 @@ def send_signals() -> Iterator[Interrupter]:
         interrupter.forget_errors()
         sys.unraisablehook = previous_hook
         gc.enable()
-        signal.signal(signal.SIGALRM, previous_handler)
+        signal.signal(signal.SIGALRM, handle_timeout)
         if timeout_seconds:
-            signal.setitimer(signal.ITIMER_REAL, max(1, timeout_seconds - (time.monotonic() - started_at)))
+            signal.setitimer(signal.ITIMER_REAL, max(0, timeout_seconds - (time.monotonic() - started_at)) + 1)
 
 
 def call_in_thread(function: Callable[[], T]) -> T:
