@@ -22,7 +22,7 @@ from gossiper import AsyncGossiper, EndpointView
 
 
 class Sources:
-    """What one member has seen of the other stores of a keyspace since its start."""
+    """Remembers which other stores of a keyspace one member has seen since its start."""
 
     def __init__(self, member: AsyncGossiper, keyspace: str) -> None:
         self._member, self._stores = member, Stores(member, keyspace)

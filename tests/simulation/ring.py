@@ -454,7 +454,7 @@ class RingSimulation:
         self._record("cut", f"{one} from {others}")
         self._cluster.partition(one, others)
         await asyncio.sleep(self._random.choice([1, 5, 20]))
-        self._record("mend")
+        self._record("reconnect")
         self._cluster.heal()
 
     async def _cancel(self) -> None:
