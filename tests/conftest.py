@@ -174,12 +174,18 @@ def isolate_state_directory() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def remove_stale_log_handlers() -> Iterator[None]:
-    """Remove log handlers installed by in-process commands, because they write to the test's closed stderr."""
+def reset_logging() -> Iterator[None]:
+    """Undo what a command that ran in this process has configured, so that no test depends on the tests before it.
+
+    Its handlers write to the test's closed stderr, and its levels decide which records ``caplog`` captures.
+    """
     yield
     for handler in logging.root.handlers[:]:
         if type(handler) in {logging.StreamHandler, _QueuedHandler}:
             logging.root.removeHandler(handler)
+    logging.root.setLevel(logging.WARNING)
+    for name in ("asyncio", "grpc", "gossiper.trace"):
+        logging.getLogger(name).setLevel(logging.NOTSET)
 
 
 @pytest.fixture
@@ -253,9 +259,3 @@ def chromium() -> str:
     if path is None:
         pytest.skip("Chromium is not installed")
     return path
-
-
-@pytest.fixture(autouse=True)
-def _switch_trace_off() -> None:
-    """Reset the trace's logger, because parsing a command with ``--trace`` leaves it on for the rest of the process."""
-    logging.getLogger("gossiper.trace").setLevel(logging.NOTSET)
