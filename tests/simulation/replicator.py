@@ -1,11 +1,11 @@
 """The simulation of a replicator: durable and volatile stores, whose workers write, fail and are replaced.
 
-Twelve consecutive seeds run a healthy rollout, one that is held, a rolling restart with a single seed, a scale-up with
-scans of up to five minutes, restarts of databases, a cluster that an empty store has founded, and twice each one fault
-in a quiet cluster, a mix of all faults, and stops that wait for nothing. A single fault needs its own seeds, because in
-a mix, the repair that one fault causes conceals a missing one. Depending on the seed, stores start with a default row,
-rows expire, some durable stores have ``serve_stale``, and some stores have ``hand_over=False``. No repair is scheduled
-within a run, because it would conceal a missing one too.
+Twelve consecutive seeds run a healthy rollout, one that is blocked, a rolling restart with a single seed, a scale-up
+with scans of up to five minutes, restarts of databases, a cluster that an empty store has founded, and twice each one
+fault in a quiet cluster, a mix of all faults, and stops that wait for nothing. A single fault needs its own seeds,
+because in a mix, the repair that one fault causes conceals a missing one. Depending on the seed, stores start with a
+default row, rows expire, some durable stores have ``serve_stale``, and some stores have ``hand_over=False``. No repair
+is scheduled within a run, because it would conceal a missing one too.
 
 The oracle reads the stores directly. These are its invariants:
 
@@ -228,7 +228,7 @@ class ReplicatorSimulation:
         """Run the scenario of the seed. A mix of faults lasts for ``seconds``."""
         mix = partial(self._inject_faults, seconds)
         scenarios: list[Callable[[], Awaitable[None]]] = [
-            *(self._roll_out, self._inject_one_fault, mix, self._hold_rollout),
+            *(self._roll_out, self._inject_one_fault, mix, self._block_rollout),
             *(self._restart_with_one_seed, self._inject_one_fault, mix, self._scale_up_with_slow_scans),
             *(self._stop_without_waiting, self._restart_databases, self._stop_without_waiting, self._join_founder),
         ]
@@ -288,7 +288,7 @@ class ReplicatorSimulation:
     def _has_other_ready_store(self, store: Store) -> bool:
         return any(worker.is_ready for worker in self._workers if worker.store is not store)
 
-    async def _hold_rollout(self) -> None:
+    async def _block_rollout(self) -> None:
         """Deploy a version that rejects rows, and restart the old stores meanwhile. Their disks outlive a restart."""
         random, self._stale_share = self._random, 0
         old_stores, writer = self._list_stores(), self._tasks.create_task(self._keep_writing(2))

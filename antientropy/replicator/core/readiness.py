@@ -11,7 +11,7 @@ A rollout stops the old stores once the new ones are ready, so a store that is r
 3. A member is ready when its store is filled. With ``serve_stale``, it is also ready once it has tried a few sources,
    or if none runs. That does not fill the store, because a new store would then copy only from it.
 4. After a missed push, the source may lack a write that only other filled stores have. The store then also repairs with
-   those. One attempt must do, or a single broken store would hold every rollout.
+   those. One attempt must do, or a single broken store would block every rollout.
 
 Times are seconds on one monotonic clock.
 """
@@ -118,7 +118,7 @@ def decide(situation: Situation, now: float) -> Copy | Wait | Filled:
         return Wait("searching for other members, whose stores may have rows")
     waited_until = max([situation.searched_at, *(store.awaited_until for store in situation.ended)])
     if now < waited_until + situation.delay_seconds:
-        return Wait("no store is filled yet, and an older one copies first")
+        return Wait("no store has all rows yet, so an older store copies first")
     return _choose_copy(situation, now)
 
 
@@ -155,10 +155,12 @@ def _choose_copy(situation: Situation, now: float) -> Copy | Wait:
 
 
 def _describe_wait(store: EndedStore) -> str:
-    start = f"waiting for the rows of the store {store.name}"
     if not store.has_crashed:
-        return f"{start}, which has stopped; they are given up unless it returns within {_STOP_WAIT_SECONDS:g} s"
+        return (
+            f"waiting up to {_STOP_WAIT_SECONDS:g} s for the stopped store {store.name}; "
+            "start it again, or this store continues without its rows"
+        )
     return (
-        f"{start}, which is down; they are given up unless it returns within {_CRASH_WAIT_SECONDS:g} s, "
-        "or after `nodetool removenode`"
+        f"waiting up to {_CRASH_WAIT_SECONDS:g} s for the store {store.name}, which is down; "
+        "start it again, or this store continues without its rows; `nodetool removenode` ends the wait"
     )

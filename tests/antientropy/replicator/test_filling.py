@@ -343,7 +343,7 @@ def is_failing(member: AsyncGossiper) -> bool:
 
 @pytest.mark.parametrize("fault", ["rejected", "too large", "dropped"])
 @pytest.mark.parametrize("has_conflicts", [False, True])
-def test_one_missing_version_holds_a_store_and_is_explained(
+def test_one_missing_version_blocks_a_store_and_is_explained(
     fault: str, has_conflicts: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     @in_cluster
@@ -485,7 +485,7 @@ def test_store_is_awaited_although_another_member_has_taken_its_endpoint() -> No
         await cluster.wait_until(new.is_ready, timeout_seconds=125)
 
 
-def test_cold_start_needs_the_rows_of_all_stores_and_is_held_by_a_broken_one() -> None:
+def test_cold_start_needs_the_rows_of_all_stores_and_is_blocked_by_a_broken_one() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         broken, *stores = [Store({number: (1, "v")}, HOUR) for number in range(4)]

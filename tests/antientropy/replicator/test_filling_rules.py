@@ -212,5 +212,5 @@ def test_oldest_store_copies_first_if_none_is_filled() -> None:
         await start(cluster, older, younger)
         await cluster.stop(source.member)
         older.scan_seconds = 10
-        await cluster.wait_until(lambda: "older one" in younger.member.not_ready_reason())
+        await cluster.wait_until(lambda: "older store" in younger.member.not_ready_reason())
         await cluster.wait_until(lambda: "copying" in older.member.not_ready_reason(), timeout_seconds=1)
