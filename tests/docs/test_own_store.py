@@ -1,4 +1,4 @@
-"""Runs the recipes in docs/own-store.md."""
+"""Runs the recipes in docs/own-store.md and docs/sql-tables.md."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from gossiper import Gossiper
 from gossiper.testing import BlockingCluster, MemoryCluster
 
 
-def load_recipe(text: str, **names: Any) -> dict[str, Any]:
+def load_recipe(text: str, page: str = "own-store.md", /, **names: Any) -> dict[str, Any]:
     """Run the code block that contains ``text``, and return its names."""
     names |= {"closing": closing, "hashlib": hashlib, "time": time, "uuid": uuid, "next_version": next_version}
-    exec(find_example("own-store.md", text), names)
+    exec(find_example(page, text), names)
     return names
 
 
@@ -89,7 +89,7 @@ def test_children_arrive_without_their_parents_only_with_the_recipe(tmp_path: Pa
             db.execute("CREATE TABLE nodes (id PRIMARY KEY, version, parent REFERENCES nodes)")
             b.scan, b.merge = lambda: db.execute("SELECT * FROM nodes ORDER BY id").fetchall(), merge_with_checks
             await b.repair(RepairState.PARTIAL)
-            b.merge = load_recipe("foreign_keys", connect=connect, UPSERT_IF_NEWER=upsert)["merge"]
+            b.merge = load_recipe("foreign_keys", "sql-tables.md", connect=connect, UPSERT_IF_NEWER=upsert)["merge"]
             await b.repair()
             assert b.scan() == a.scan()
 
@@ -175,7 +175,7 @@ def test_merge_gets_at_most_the_documented_number_of_rows() -> None:
 
 
 @pytest.mark.parametrize("is_cut_off", [False, True])
-def test_probe_with_a_known_row_holds_a_store_that_has_founded_its_own_cluster(is_cut_off: bool) -> None:
+def test_probe_with_a_known_row_blocks_a_store_that_has_founded_its_own_cluster(is_cut_off: bool) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         (old,), new = await start(cluster, {"installed": (1, "yes")}, interval_seconds=HOUR), Store({}, HOUR)

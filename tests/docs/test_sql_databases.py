@@ -304,7 +304,7 @@ def test_documented_update_raises_the_version_in_a_transaction_that_began_earlie
     database = create(POSTGRES, "TEXT")
     database.insert(["'old'"])
     database.execute("CREATE VIEW notes AS SELECT id, x AS title, updated_at FROM t")
-    update = find_code_blocks("own-store.md", "sql")[1].replace("'milk'", "'old'")
+    update = find_code_blocks("sql-tables.md", "sql")[1].replace("'milk'", "'old'")
     store = database.load()
     for other_version in "now()", FUTURE:
         with database.engine.begin() as db:
@@ -321,7 +321,7 @@ def test_documented_update_raises_the_version_on_sqlite(create: Create, stored: 
     database.insert(["'milk'"], stored)
     store = database.load()
     ((_, version, _),) = store.scan()
-    database.execute(find_code_blocks("own-store.md", "sql")[2].replace("notes", "t").replace("title", "x"))
+    database.execute(find_code_blocks("sql-tables.md", "sql")[2].replace("notes", "t").replace("title", "x"))
     assert next(store.scan())[1] > version
 
 

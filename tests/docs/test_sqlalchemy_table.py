@@ -110,7 +110,7 @@ def test_plain_sql_arrives_without_a_repair(
 ) -> None:
     a, b = databases
     first_worker, _, node = start_without_repairs(programs, eventually, a, a, b)
-    a.execute(re.findall(r"```sql\n(.*?)```", read_page("own-store.md"), re.DOTALL)[0])
+    a.execute(re.findall(r"```sql\n(.*?)```", read_page("sql-tables.md"), re.DOTALL)[0])
     eventually(lambda: b.read_rows() == a.read_rows(), "the insert arrives")
     b.execute(f"UPDATE notes SET title = 'tea', body = NULL, updated_at = {NEXT_VERSION}")
     eventually(lambda: a.read_rows() == b.read_rows(), "the update arrives")
