@@ -1,4 +1,4 @@
-"""A small key-value store: a sharded, replicated cluster with a client protocol and a command line.
+"""A key-value store: a sharded, replicated cluster with a client protocol and a command line.
 
 The public names are imported lazily, so that ``kvstore --help`` does not have to import gRPC.
 """

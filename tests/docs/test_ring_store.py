@@ -1,4 +1,4 @@
-"""Runs examples/ring_store.py as real processes with the real nodetool, in the steps of docs/repair.md."""
+"""Runs examples/ring_store.py as real processes with the real nodetool, as docs/repair.md and the README show."""
 
 from __future__ import annotations
 
@@ -130,6 +130,9 @@ def test_ring_keeps_three_copies_through_the_steps_of_the_guide(start: Start, ev
     third.process.wait()
     nodes[2] = third = start(third.endpoint)
     assert third.count() == KEY_COUNT
+    assert_output_matches(
+        dict(find_sessions("../README.md"))["python examples/ring_store.py"], third.read_last_lines(2)
+    )
     assert count_copies() == 3 * KEY_COUNT
     assert [third.query(f"get k{number}") for number in range(3)] == ["new", "None", "old"]
 

@@ -46,10 +46,6 @@ def test_toy_store_is_replicated_as_shown(eventually: Eventually) -> None:
         assert type_in(second, b"get city\n") == b"None\n"
         assert type_in(first, b"put city Paris\nget city\n") == b"Paris\n"
         eventually(lambda: type_in(second, b"get city\n") == b"Paris\n", "the write arrives without a repair")
-        nodetool = [sys.executable, "-m", "gossiper_tools.nodetool", "--cluster", "toy"]
-        subprocess.run([*nodetool, "status", "--wait-alive", "2"], capture_output=True, check=True)
-        output = subprocess.check_output([*nodetool, "repair"], stderr=subprocess.STDOUT, text=True)
-        assert_output_matches(dict(find_sessions(README_PATH))["nodetool --cluster toy repair"], output)
 
 
 def test_second_member_sees_the_first_come_and_go(tmp_path: Path, eventually: Eventually) -> None:
