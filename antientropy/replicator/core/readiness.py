@@ -118,7 +118,7 @@ def decide(situation: Situation, now: float) -> Copy | Wait | Filled:
         return Wait("searching for other members, whose stores may have rows")
     waited_until = max([situation.searched_at, *(store.awaited_until for store in situation.ended)])
     if now < waited_until + situation.delay_seconds:
-        return Wait("no store has all rows yet, so an older store copies first")
+        return Wait("no store is filled yet; waiting for an older store to collect all rows")
     return _choose_copy(situation, now)
 
 
@@ -157,10 +157,10 @@ def _choose_copy(situation: Situation, now: float) -> Copy | Wait:
 def _describe_wait(store: EndedStore) -> str:
     if not store.has_crashed:
         return (
-            f"waiting up to {_STOP_WAIT_SECONDS:g} s for the stopped store {store.name}; "
-            "start it again, or this store continues without its rows"
+            f"waiting up to {_STOP_WAIT_SECONDS:g} s for the store {store.name}, which has stopped; "
+            "restart it, or this store becomes ready without the stopped store's rows"
         )
     return (
         f"waiting up to {_CRASH_WAIT_SECONDS:g} s for the store {store.name}, which is down; "
-        "start it again, or this store continues without its rows; `nodetool removenode` ends the wait"
+        "restart it, or this store becomes ready without the crashed store's rows (`nodetool removenode` gives them up)"
     )

@@ -158,7 +158,7 @@ def report(compared: str = "ab", lacking: int = 0, oversized: str = "", unreadab
         (report("", rejected=2000), ["at least 2,000 rows"]),
         (report(lacking=2, oversized="b"), ["B", "2 rows", "too large"]),
         (report("", unreadable="la"), ["L", "scan()"]),
-        (report("a", unreadable="ab"), ["B", "scan()", "stop", "without its rows"]),
+        (report("a", unreadable="ab"), ["B", "scan()", "stop", "ready without"]),
         (CopyReport(), ["did not finish"]),
         (report("a"), ["B", "did not finish"]),
         (report(lacking=1), ["did not finish"]),
