@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -20,11 +21,14 @@ from antientropy.replica.watermarks import WatermarkStore
 from gossiper.core.detection.local_health import LocalHealth
 from gossiper.core.interface import CoreInterface
 from gossiper_tools.kvstore.cluster.core.quorum import View
+from gossiper_tools.kvstore.cluster.core.roster import Member, PartitionState, Roster, find_replaced_members
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.options import STORE_SECONDS, Options
 from tests.simulation.run import run_seed
 from tests.simulation.store.history import Operation, find_anomaly
+from tests.simulation.store.oracle import Oracle
 from tests.simulation.tenures import Reign, Tenures
+from tests.simulation.violation import Violation
 
 #: Several seeds are tried, because an unrelated change can alter the course of a run.
 SEEDS = (4, 13, 21, 22, 15, 24, 1, 2, 3, 5, 6, 7, 8)
@@ -134,6 +138,49 @@ def test_store_that_drops_too_many_rows_is_detected(monkeypatch: pytest.MonkeyPa
 def test_exception_that_is_only_logged_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemoryRowStore, "purge", lambda *_: 1 / 0)
     assert_detected("internal_error", seeds=SEEDS[:3], store=True, seconds=STORE_SECONDS)
+
+
+#: Two nodes that have taken the place of the member "dead" before either knew of the other.
+EARLIER = Member(
+    host_id="earlier", endpoint="h:4", placement_key="dead", replication_factor=2, joined=12, generation=12
+).with_states({0: PartitionState.ENROLLING})
+LATER = replace(EARLIER, host_id="later", endpoint="h:1", joined=14, generation=14)
+
+
+def record_removal(member: Member, remover: Member) -> tuple[Oracle, list[str]]:
+    """Let ``remover`` remove ``member`` after an operator has replaced "dead". Return the oracle and its violations."""
+    violations: list[Violation] = []
+    oracle = Oracle([], 2, violations.append, lambda _line: None, Counter())
+    oracle.removable.add("dead")
+    oracle.record_roster(oracle.add_disk("removed", member.host_id), Roster().with_member(member))
+    roster = Roster(removed={member.host_id: member.last_generation}).with_member(remover)
+    oracle.record_roster(oracle.add_disk("remover", remover.host_id), roster)
+    return oracle, [violation.invariant for violation in violations]
+
+
+def test_earlier_of_two_successors_may_be_removed_while_it_holds_nothing() -> None:
+    assert find_replaced_members(Roster().with_member(EARLIER).with_member(LATER)) == [EARLIER]
+    oracle, violations = record_removal(EARLIER, LATER)
+    assert violations == []
+    assert oracle.removable == {"dead", "earlier"}  # The removed node may stop, and the other one may not.
+
+
+@pytest.mark.parametrize(
+    ("member", "remover"),
+    [
+        pytest.param(EARLIER.with_states({1: PartitionState.FILLING}), LATER, id="may have rows"),
+        pytest.param(LATER, EARLIER, id="later successor"),
+        pytest.param(replace(EARLIER, generation=14), LATER, id="has run since"),
+        pytest.param(replace(EARLIER, placement_key=""), LATER, id="no successor"),
+        pytest.param(EARLIER, replace(LATER, placement_key="other"), id="only successor"),
+        pytest.param(EARLIER, replace(LATER, endpoint=EARLIER.endpoint), id="displaced at its own address"),
+        pytest.param(
+            replace(EARLIER, placement_key="other"), replace(LATER, placement_key="other"), id="no operator's request"
+        ),
+    ],
+)
+def test_other_removal_of_a_new_node_is_detected(member: Member, remover: Member) -> None:
+    assert record_removal(member, remover)[1] == ["member_forgotten"]
 
 
 def assert_gap_detected(*invariants: str) -> None:

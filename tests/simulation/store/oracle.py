@@ -15,7 +15,10 @@ resurrected_row
 lost_row
     A disk removes no value from a partition that it holds.
 member_forgotten
-    A member is removed only by an operator, or after it has handed everything off.
+    A member is removed only by an operator, or after it has handed everything off. There is one exception. Two new
+    nodes can take the place of the same member before either learns of the other, one by ``replace`` and one by using
+    its address. Neither can be rejected at its start, so the cluster later keeps the one with the higher generation.
+    The other may be removed if it holds no partition yet.
 """
 
 from __future__ import annotations
@@ -78,7 +81,7 @@ class Oracle:
         """The replication factors that some node may be using."""
         self._is_factor_requested = False
         self.removable: set[str] = set()
-        """The host IDs that an operator has tried to remove or replace."""
+        """The host IDs that an operator has tried to remove or replace, and those of removed surplus successors."""
         self.on_transition: Callable[[Disk], None] = lambda _disk: None
         """The callback for each disk that has saved new states of its partitions."""
         self._disks: list[Disk] = []
@@ -212,6 +215,8 @@ class Oracle:
             disk.awaited_keys = [key for key in disk.awaited_keys if disk.host_id in roster.owners[partition_of(key)]]
         for other in self._disks:
             if other.member is not None and not other.is_lost and roster.is_removed(other.member):
+                if self._is_surplus_successor(other.member, roster):
+                    self.removable.add(other.host_id)
                 if other.host_id not in self.removable and any(other.member.partitions):
                     self._fail("member_forgotten", f"{disk.name} removed {other.name}, which no operator asked for")
                 self.lose(other)
@@ -223,6 +228,17 @@ class Oracle:
         self._update_factors()
         if self._loss_count and self.is_fully_replicated():
             self._loss_count = 0
+
+    def _is_surplus_successor(self, member: Member, roster: Roster) -> bool:
+        """Return True if ``member`` holds nothing yet, and a later node at another address has the same predecessor."""
+        if member.placement_key not in self.removable or member.find_partitions(*HOLDING_STATES):
+            return False
+        return any(
+            rival.placement_key == member.placement_key
+            and rival.endpoint != member.endpoint
+            and rival.joined > member.last_generation
+            for rival in roster.members.values()
+        )
 
     def _record_transitions(self, disk: Disk, member: Member, previous_states: dict[bytes, int]) -> None:
         states = "".join(PartitionState(disk.get_state(key)).name[0] for key in previous_states)
