@@ -10,8 +10,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+import numpy as np
 
 from benchmarks.peers import CASSANDRA
 from benchmarks.support.common import RESULTS, ROOT, Json, format_bytes, format_environment
@@ -30,6 +33,10 @@ from benchmarks.support.states import Difference
 
 DOCUMENTS: Final = (ROOT / "docs" / "measured.md", ROOT / "README.md")
 PLOTS: Final = ROOT / "docs" / "plots"
+#: The names of this project with its default settings. Its variants start with one of them, and are not peers.
+OWN_NAMES: Final = ("gossiper", MONITORS, "kvstore")
+#: Figures that differ by no more than this factor count as a tie, because the factor would be shown as 1.0.
+TIE_FACTOR_MAX: Final = 1.05
 
 
 def collect_idle_cpu(result: Json) -> Series:
@@ -65,39 +72,169 @@ def collect_traffic(digests: Json) -> Series:
     }
 
 
-def _format_row(title: str, figures: list[float], format_figure: Callable[[float], str]) -> str:
+@dataclass(frozen=True)
+class Comparison:
+    """One question of the overview, with a figure for each library. Lower figures are better."""
+
+    title: str
+    anchor: str
+    """The anchor of the section that describes the benchmark."""
+    format_figure: Callable[[float], str]
+    figures: dict[str, float]
+    """The figures by the name of the library."""
+    is_in_readme: bool = False
+
+    @property
+    def own_figure(self) -> float:
+        """The figure of this project with its default settings."""
+        (name,) = self.figures.keys() & OWN_NAMES
+        return self.figures[name]
+
+    @property
+    def best_peer(self) -> str:
+        """The name of the other library with the lowest figure."""
+        return min((name for name in self.figures if not name.startswith(OWN_NAMES)), key=self.figures.__getitem__)
+
+
+def _compare_gossip(results: Json) -> list[Comparison]:
+    def collect_bytes(**fields: object) -> dict[str, float]:
+        """Return the bytes as sent, which only gossiper compresses."""
+        cases = _select(results["digests"]["cases"], **fields)
+        return {case["peer"]: case["gzip_bytes" if case["peer"].startswith(OWN_NAMES) else "bytes"] for case in cases}
+
+    exchanges = _select(results["exchange"]["cases"], difference=Difference.ALL_VALUES, endpoints=1000)
+    return [
+        Comparison(
+            "Gossip per member and second, if 1,000 members each change a value every 10 s (IPv4, modelled)",
+            "digests",
+            format_bytes,
+            collect_bytes(scenario="A change every 10 s", members=1000, addresses="ipv4"),
+            is_in_readme=True,
+        ),
+        Comparison(
+            "Gossip between two of 10 members after a third has restarted (DNS names)",
+            "digests",
+            format_bytes,
+            collect_bytes(scenario="One member restarted", members=10, addresses="dns"),
+        ),
+        Comparison(
+            "CPU time of one exchange in which all 1,000 members differ",
+            "one-exchange",
+            "{:.0f} ms".format,
+            {case["peer"]: case["cpu_us"] / 1000 for case in exchanges},
+            is_in_readme=True,
+        ),
+    ]
+
+
+def _compare_members(results: Json) -> list[Comparison]:
+    count, members = results["processes"]["nodes"], results["processes"]["members"]
+
+    def compare(title: str, format_figure: Callable[[float], str], key: str) -> Comparison:
+        figures = {member["title"]: float(np.median(member[key])) for member in members}
+        return Comparison(title, "real-processes", format_figure, figures)
+
+    return [
+        compare("Idle traffic per member and second", format_bytes, "idle_ip_bytes_per_second"),
+        compare("Idle CPU use of a member", "{:.2g}%".format, "idle_cpu_percent"),
+        compare("Memory of a member", "{:.0f} MB".format, "memory_mb"),
+        compare(f"Time to start {count} members on one machine", "{:.1f} s".format, "start_seconds"),
+        compare(f"Time until all of {count} members detect a killed process", "{:.1f} s".format, "kill_seconds"),
+        compare(f"Time until all of {count} members detect a stopped host", "{:.1f} s".format, "stopped_host_seconds"),
+    ]
+
+
+def _compare_detectors(results: Json) -> list[Comparison]:
+    (trace,) = _select(results["detector_quality"]["traces"], title="6 s pause every minute (6 h)")
+
+    def compare(title: str, format_figure: Callable[[float], str], key: str) -> Comparison:
+        figures = {name: detector[key] for name, detector in trace["detectors"].items()}
+        return Comparison(f"{title} (synthetic trace)", "detector-quality", format_figure, figures)
+
+    return [
+        compare("False suspicions per hour if a process pauses 6 s every minute", "{:.2g}".format, "mistakes_per_hour"),
+        compare("Time to suspect that process after a crash", "{:.1f} s".format, "detection_seconds"),
+    ]
+
+
+def _compare_replicas(results: Json) -> list[Comparison]:
+    def collect_repairs(writes: int, key: str) -> dict[str, float]:
+        systems = {"kvstore": "kvstore", CASSANDRA.title: "cassandra"}
+        repairs = {name: results["beside_cassandra"][system]["default"] for name, system in systems.items()}
+        return {name: _select(cases, writes=writes)[0][key] for name, cases in repairs.items()}
+
+    return [
+        Comparison(
+            f"Traffic to find 1,000 differing rows of {results['peers']['rows']:,}",
+            "peers",
+            format_bytes,
+            {case["peer"]: case["bytes"] for case in _select(results["peers"]["differences"], differences=1000)},
+        ),
+        Comparison(
+            "Traffic to repair 200 missed rows of 200,000 (`kvstore` against an incremental repair)",
+            "beside-a-running-cassandra",
+            format_bytes,
+            collect_repairs(200, "bytes"),
+            is_in_readme=True,
+        ),
+        Comparison(
+            "CPU time of that repair if 20,000 rows were missed",
+            "beside-a-running-cassandra",
+            "{:.2f} s".format,
+            collect_repairs(20_000, "cpu_seconds"),
+            is_in_readme=True,
+        ),
+        Comparison(
+            "Latency of a put in `kvstore`, with one client",
+            "key-value-store",
+            "{:.1f} ms".format,
+            {
+                case["cluster"]: case["median_ms"]
+                for case in _select(results["store"]["results"], what="puts", clients=1)
+            },
+        ),
+    ]
+
+
+def collect_comparisons(results: Json) -> list[Comparison]:
+    """Return the rows of the overview, some of which the README also shows."""
+    groups = _compare_gossip, _compare_members, _compare_detectors, _compare_replicas
+    return [comparison for compare in groups for comparison in compare(results)]
+
+
+def format_verdict(ours: float, theirs: float) -> str:
+    """Return whether the figure ``ours`` wins or loses, and by what factor. The lower figure wins."""
+    lower, higher = sorted((ours, theirs))
+    if higher <= lower * TIE_FACTOR_MAX:
+        return "tie"
+    verdict = "wins" if ours < theirs else "**loses**"
+    if lower == 0:
+        return verdict
+    factor = higher / lower
+    return f"{verdict}, {factor:,.{1 if factor < 10 else 0}f} times"
+
+
+def build_overview(results: Json) -> str:
+    """Return the table that opens ``docs/measured.md``."""
+    lines = ["| Lower is better | gossiper | Best peer | Result |", "| --- | ---: | --- | --- |"]
+    for row in collect_comparisons(results):
+        ours, theirs = row.own_figure, row.figures[row.best_peer]
+        peer = f"{row.format_figure(theirs)} ({row.best_peer})"
+        cells = f"[{row.title}](#{row.anchor})", row.format_figure(ours), peer, format_verdict(ours, theirs)
+        lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def _format_readme_row(row: Comparison) -> str:
     """Return a row of the README's table, with gossiper's figure and Cassandra's. The lower one is bold."""
-    ours, theirs = (f"**{format_figure(x)}**" if x == min(figures) else format_figure(x) for x in figures)
-    return f"| {title} | {ours} | {theirs} |"
+    figures = row.own_figure, row.figures[CASSANDRA.title]
+    ours, theirs = (f"**{row.format_figure(x)}**" if x == min(figures) else row.format_figure(x) for x in figures)
+    return f"| {row.title} | {ours} | {theirs} |"
 
 
 def build_summary(results: Json) -> str:
     """Return the table of the README."""
-    traffic = collect_traffic(results["digests"])
-    exchanges = _select(results["exchange"]["cases"], difference=Difference.ALL_VALUES, endpoints=1000)
-    repairs = [results["beside_cassandra"][system]["default"] for system in ("kvstore", "cassandra")]
-    rows = [
-        _format_row(
-            "Gossip per member and second, if 1,000 members each change a value every 10 s (IPv4, modelled)",
-            [traffic["gossiper, IPv4"][1000], traffic["Cassandra"][1000]],
-            format_bytes,
-        ),
-        _format_row(
-            "CPU time of one exchange in which all 1,000 members differ",
-            [_select(exchanges, peer=peer)[0]["cpu_us"] / 1000 for peer in (MONITORS, CASSANDRA.title)],
-            "{:.0f} ms".format,
-        ),
-        _format_row(
-            "Traffic to repair 200 missed rows of 200,000 (`kvstore` against an incremental repair)",
-            [_select(cases, writes=200)[0]["bytes"] for cases in repairs],
-            format_bytes,
-        ),
-        _format_row(
-            "CPU time of that repair if 20,000 rows were missed",
-            [_select(cases, writes=20_000)[0]["cpu_seconds"] for cases in repairs],
-            "{:.2f} s".format,
-        ),
-    ]
+    rows = [_format_readme_row(row) for row in collect_comparisons(results) if row.is_in_readme]
     commits = sorted({results[name]["environment"]["commit"] for name in ("digests", "exchange", "beside_cassandra")})
     source = f"Measured side by side at commit {' and '.join(commits)}."
     return "\n".join([f"| | gossiper | {CASSANDRA.title} |", "| --- | ---: | ---: |", *rows, "", source])
@@ -111,7 +248,7 @@ def build_sections(results: Json) -> dict[str, str]:
     summaries = [f"```text\n{format_summary(_select(cases, members=1000), kind)}\n```" for kind in ("ipv4", "dns")]
     texts["digests"] = "\n\n".join([*summaries, format_all_tables(cases)])
     sections = {name: f"{text}\n\n> {format_environment(results[name]['environment'])}" for name, text in texts.items()}
-    return sections | {"summary": build_summary(results)}
+    return sections | {"overview": build_overview(results), "summary": build_summary(results)}
 
 
 def replace_sections(text: str, sections: dict[str, str]) -> str:

@@ -28,6 +28,31 @@ def test_stored_results_can_be_rendered(tmp_path: Path) -> None:
         assert len(set.union(*(colors[library] for library in LIBRARY_COLORS))) == len(LIBRARY_COLORS), colors
 
 
+def test_overview_is_current_and_links_to_sections() -> None:
+    overview = report.build_overview(json.loads(RESULTS.read_text()))
+    page = report.DOCUMENTS[0].read_text()
+    assert overview in page, "run python -m benchmarks.report"
+    anchors = {title.lower().replace(" ", "-") for title in re.findall(r"(?m)^## (.+)", page)}
+    assert set(re.findall(r"\]\(#(.+?)\)", overview)) <= anchors
+
+
+@pytest.mark.parametrize(
+    ("memory_mb", "expected"),
+    [
+        ({"gossiper, secret": 1, "gossiper": 10, "a": 40, "b": 25}, ["10 MB", "25 MB (b)", "wins, 2.5 times"]),
+        ({"gossiper": 60, "a": 5, "b": 90}, ["60 MB", "5 MB (a)", "**loses**, 12 times"]),
+        ({"gossiper": 60, "a": 0}, ["60 MB", "0 MB (a)", "**loses**"]),
+        ({"gossiper": 60, "a": 61}, ["60 MB", "61 MB (a)", "tie"]),
+    ],
+)
+def test_overview_computes_the_best_peer_and_the_verdict(memory_mb: dict[str, int], expected: list[str]) -> None:
+    results = json.loads(RESULTS.read_text())
+    member = results["processes"]["members"][0]
+    results["processes"]["members"] = [member | {"title": name, "memory_mb": mb} for name, mb in memory_mb.items()]
+    (row,) = (line for line in report.build_overview(results).splitlines() if "Memory" in line)
+    assert row.strip("| ").split(" | ")[1:] == expected
+
+
 def find_legend_colors(directory: Path) -> dict[str, set[str]]:
     """Return the colors of the legend entries in all plots, by the first word of their labels."""
     colors: dict[str, set[str]] = {}
