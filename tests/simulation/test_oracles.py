@@ -158,9 +158,11 @@ def record_removal(member: Member, remover: Member) -> tuple[Oracle, list[str]]:
     return oracle, [violation.invariant for violation in violations]
 
 
-def test_earlier_of_two_successors_may_be_removed_while_it_holds_nothing() -> None:
-    assert find_replaced_members(Roster().with_member(EARLIER).with_member(LATER)) == [EARLIER]
-    oracle, violations = record_removal(EARLIER, LATER)
+@pytest.mark.parametrize("state", [PartitionState.ENROLLING, PartitionState.FILLING])
+def test_earlier_of_two_successors_may_be_removed_before_it_completes_a_partition(state: PartitionState) -> None:
+    earlier = EARLIER.with_states({0: state})
+    assert find_replaced_members(Roster().with_member(earlier).with_member(LATER)) == [earlier]
+    oracle, violations = record_removal(earlier, LATER)
     assert violations == []
     assert oracle.removable == {"dead", "earlier"}  # The removed node may stop, and the other one may not.
 
@@ -168,7 +170,7 @@ def test_earlier_of_two_successors_may_be_removed_while_it_holds_nothing() -> No
 @pytest.mark.parametrize(
     ("member", "remover"),
     [
-        pytest.param(EARLIER.with_states({1: PartitionState.FILLING}), LATER, id="may have rows"),
+        pytest.param(EARLIER.with_states({1: PartitionState.COMPLETE}), LATER, id="complete partition"),
         pytest.param(LATER, EARLIER, id="later successor"),
         pytest.param(replace(EARLIER, generation=14), LATER, id="has run since"),
         pytest.param(replace(EARLIER, placement_key=""), LATER, id="no successor"),

@@ -18,7 +18,7 @@ member_forgotten
     A member is removed only by an operator, or after it has handed everything off. There is one exception. Two new
     nodes can take the place of the same member before either learns of the other, one by ``replace`` and one by using
     its address. Neither can be rejected at its start, so the cluster later keeps the one with the higher generation.
-    The other may be removed if it holds no partition yet.
+    The other may be removed as long as none of its partitions has been complete.
 """
 
 from __future__ import annotations
@@ -230,8 +230,8 @@ class Oracle:
             self._loss_count = 0
 
     def _is_surplus_successor(self, member: Member, roster: Roster) -> bool:
-        """Return True if ``member`` holds nothing yet, and a later node at another address has the same predecessor."""
-        if member.placement_key not in self.removable or member.find_partitions(*HOLDING_STATES):
+        """Return True if ``member`` has completed nothing, and a later node elsewhere has the same predecessor."""
+        if member.placement_key not in self.removable or member.sources:
             return False
         return any(
             rival.placement_key == member.placement_key
