@@ -91,7 +91,8 @@ class Copier:
             report, result = await self._repair(RepairOptions(peers=endpoints, mode=mode), report_progress)
             fault = self._find_fault(report, list(sources)) or await self._find_restart(sources)
             if fault:
-                logger.warning("keyspace %s: cannot copy all rows: %s. %s", self._keyspace, fault, result)
+                message = "keyspace %s: cannot copy all rows: %s (the repair itself reported: %s)"
+                logger.warning(message, self._keyspace, fault, result)
                 fault += " (see the log)"
             elif self.attempts:
                 needs_repair = self.has_failed
