@@ -387,7 +387,7 @@ def test_only_a_source_whose_scan_fails_should_be_stopped(fault: str) -> None:
         reason, is_source = new.member.not_ready_reason(), "source" in fault
         assert (a if is_source else new).member.endpoint in reason
         assert ("merge()" if "merge" in fault else "scan()") in reason
-        assert ("stop" in reason, "gives up" in reason, "outage" in reason) == (is_source, is_source, False)
+        assert ("stop" in reason, "without" in reason, "outage" in reason) == (is_source, is_source, False)
 
 
 @pytest.mark.parametrize("habit", ["source rejects", "source is read-only", "own large row", "new column", "trigger"])
