@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
+from commands import call_nodetool
 from example_programs import EXAMPLES, Programs
+from polling import wait_until
 
 pytestmark = pytest.mark.slow
 WAIT_SECONDS = 60
@@ -29,7 +29,6 @@ WAIT_SECONDS = 60
 )
 def test_store_that_rejects_a_row_is_ready_only_with_the_flag(
     tmp_path: Path,
-    eventually: Callable[..., None],
     *,
     example: str,
     scheme: str,
@@ -55,18 +54,17 @@ def test_store_that_rejects_a_row_is_ready_only_with_the_flag(
             stack.callback(process.kill)
 
         def query(port: int, name: str) -> Any:
-            command = [sys.executable, "-m", "gossiper_tools.nodetool", "-p", str(port), name, "--output", "json"]
-            result = subprocess.run(command, capture_output=True, check=False, timeout=WAIT_SECONDS)
-            return {} if result.returncode else json.loads(result.stdout)
+            result = call_nodetool("-p", str(port), name, "--output", "json")
+            return {} if result.status else result.json
 
         def has_tried() -> bool:
             info = query(new_port, "info")
             return bool(info.get("serving")) if flags else "rejected" in (info.get("health_reason") or "")
 
         start("old", old_port)
-        eventually(lambda: query(old_port, "info").get("serving"), "the old store is ready", WAIT_SECONDS)
+        wait_until(lambda: query(old_port, "info").get("serving"), "the old store is ready", WAIT_SECONDS)
         start("new", new_port, *flags)
-        eventually(has_tried, "the copy has failed", WAIT_SECONDS)
+        wait_until(has_tried, "the copy has failed", WAIT_SECONDS)
         (filling,) = query(new_port, "status")["filling_stores"]
         assert f"{tmp_path / 'new'}:" in filling["store"]
         assert query(new_port, "info")["serving"] is bool(flags)

@@ -23,23 +23,36 @@ from typing import Any, Final, TypeVar
 from xmlrpc.client import ServerProxy
 
 import pytest
+from commands import CommandResult
 from format_samples import ADVICE
 from pages import ROOT
+from polling import wait_until
 from releases import extract_last_release
 
 from gossiper_tools.kvstore import Consistency, KeyValueClient, KvStoreError, Mutation
-from gossiper_tools.kvstore.devcluster.children import Child, reserve_port, wait_until
+from gossiper_tools.kvstore.devcluster.children import Child, reserve_port
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 NAMES: Final = ("node1", "node2", "node3")
 WAIT_SECONDS_MAX: Final = 90
-WRITE_INTERVAL_SECONDS: Final = 0.02
+WRITE_INTERVAL_SECONDS: Final = 0.05
 #: Matches the log line of a conviction, of a file that was discarded, or of an exception.
 PROBLEM_PATTERN: Final = re.compile(
     r"dead endpoint=(?!.*reason=shutdown)|corrupt|damaged|cannot be read|cannot access|was deleted|Traceback"
 )
+#: Runs nodetool once for each line of its input, because a process for each of 200 commands would cost much CPU time.
+NODETOOL_LOOP: Final = """
+import contextlib, io, json, sys
+import gossiper
+from gossiper_tools.nodetool.main import main
+print(gossiper.__file__, flush=True)
+for line in sys.stdin:
+    with contextlib.redirect_stdout(io.StringIO()) as out, contextlib.redirect_stderr(io.StringIO()) as err:
+        status = main(line.split())
+    print(json.dumps([status, out.getvalue(), err.getvalue()]), flush=True)
+"""
 
 N = TypeVar("N", bound=Child)
 
@@ -49,35 +62,53 @@ class Release:
     """A version of the packages, which runs with the dependencies of the checkout."""
 
     name: str
-    directory: Path
+    prefix: list[str]
+    """The arguments that make a Python command import this release, and not the working directory."""
+    nodetool: subprocess.Popen[str]
 
-    @property
-    def prefix(self) -> list[str]:
-        """The arguments that make a Python command import this release, and not the working directory."""
-        return ["env", "PYTHONSAFEPATH=1", f"PYTHONPATH={self.directory}:{ROOT / 'tests' / 'support'}"]
-
-    def run_python(self, *arguments: str) -> str:
-        command = [*self.prefix, sys.executable, *arguments]
-        result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_SECONDS_MAX)
-        assert result.returncode == 0, f"{arguments} failed with {self.name}:\n{result.stdout}{result.stderr}"
-        return result.stdout
+    def execute_nodetool(self, node: LocalNode | AppNode, command: str) -> CommandResult:
+        assert self.nodetool.stdin is not None
+        assert self.nodetool.stdout is not None
+        print("-p", node.port, command, file=self.nodetool.stdin, flush=True)
+        return CommandResult(*json.loads(self.nodetool.stdout.readline()))
 
     def run_nodetool(self, node: LocalNode | AppNode, command: str) -> Any:
         """Run a command, which must succeed, and return its JSON output."""
-        arguments = ["-p", node.port, *command.split(), "--output", "json"]
-        return json.loads(self.run_python("-m", "gossiper_tools.nodetool", *arguments))
+        result = self.execute_nodetool(node, f"{command} --output json")
+        assert result.status == 0, f"{command} failed with {self.name}:\n{result.out}{result.err}"
+        return json.loads(result.out)
 
 
-NEW: Final = Release("the checkout", ROOT)
+@contextmanager
+def open_release(name: str, directory: Path) -> Iterator[Release]:
+    prefix = ["env", "PYTHONSAFEPATH=1", f"PYTHONPATH={directory}:{ROOT / 'tests' / 'support'}"]
+    command = [*prefix, sys.executable, "-c", NODETOOL_LOOP]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as nodetool:
+        try:
+            # Otherwise the checkout would be tested against itself.
+            assert nodetool.stdout is not None
+            assert nodetool.stdout.readline().startswith(str(directory))
+            yield Release(name, prefix, nodetool)
+        finally:
+            nodetool.kill()
 
 
 @pytest.fixture(scope="module")
-def old(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    release = Release("the last release", tmp_path_factory.mktemp("release"))
-    extract_last_release(release.directory)
-    # Otherwise the checkout would be tested against itself.
-    assert release.run_python("-c", "import gossiper; print(gossiper.__file__)").startswith(str(release.directory))
-    return release
+def old_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    extract_last_release(directory := tmp_path_factory.mktemp("release"))
+    return directory
+
+
+@pytest.fixture
+def old(old_directory: Path) -> Iterator[Release]:
+    with open_release("the last release", old_directory) as release:
+        yield release
+
+
+@pytest.fixture
+def new() -> Iterator[Release]:
+    with open_release("the checkout", ROOT) as release:
+        yield release
 
 
 @pytest.fixture
@@ -86,16 +117,16 @@ def exit_stack() -> Iterator[ExitStack]:
         yield stack
 
 
-def plan_steps(nodes: Sequence[N], old: Release) -> Iterator[tuple[N, Release]]:
+def plan_steps(nodes: Sequence[N], old: Release, new: Release) -> Iterator[tuple[N, Release]]:
     """Yield each node with the release that it moves to, first for the upgrade and then for the rollback."""
-    for release, node in itertools.product((NEW, old), nodes):
+    for release, node in itertools.product((new, old), nodes):
         print(f"{node.name} moves to {release.name}")  # noqa: T201 - shown only when the test fails
         yield node, release
 
 
-def pair_nodetools(nodes: Sequence[N], old: Release) -> list[tuple[Release, N]]:
+def pair_nodetools(nodes: Sequence[N], old: Release, new: Release) -> list[tuple[Release, N]]:
     """Return each release's nodetool with the first and the last node, which differ whenever the cluster is mixed."""
-    return list(itertools.product((old, NEW), (nodes[0], nodes[-1])))
+    return list(itertools.product((old, new), (nodes[0], nodes[-1])))
 
 
 def print_log(node: Child) -> None:
@@ -195,7 +226,9 @@ def parse_time(text: str | None) -> float:
     return datetime.fromisoformat(text).timestamp() if text else 0.0
 
 
-def test_application_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
+def test_application_is_upgraded_and_rolled_back(
+    old: Release, new: Release, tmp_path: Path, exit_stack: ExitStack
+) -> None:
     ports = [exit_stack.enter_context(reserve_port()) for _ in NAMES]
     nodes = [AppNode(tmp_path / name, port, ports) for name, port in zip(NAMES, ports, strict=True)]
     for node in nodes:
@@ -207,7 +240,7 @@ def test_application_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, e
     cluster.check_pushes()
     host_ids = read_host_ids(old, nodes[0])
 
-    for node, release in plan_steps(nodes, old):
+    for node, release in plan_steps(nodes, old, new):
         node.send_command("stop")
         assert node.wait(WAIT_SECONDS_MAX) == 0
         restarted_at = time.time()
@@ -217,7 +250,7 @@ def test_application_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, e
 
         cluster.check_pushes()
         cluster.check_owners()
-        for tool_release, target in pair_nodetools(nodes, old):
+        for tool_release, target in pair_nodetools(nodes, old, new):
             assert read_host_ids(tool_release, target) == host_ids
             cluster.check_repair(tool_release, target)
             cluster.check_map_keys(tool_release, target)
@@ -237,10 +270,12 @@ def wait_for_workers(workers: Sequence[AppNode], count: int) -> list[AppNode]:
     return list_ready()
 
 
-def test_rollout_of_volatile_stores_keeps_all_rows(old: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
+def test_rollout_of_volatile_stores_keeps_all_rows(
+    old: Release, new: Release, tmp_path: Path, exit_stack: ExitStack
+) -> None:
     """Each pod replaces the only other one as soon as it is ready. Some have workers of both releases."""
     keys, previous = {"default"}, list[AppNode]()
-    for number, releases in enumerate([[old], [NEW], [NEW, old], [old, NEW], [NEW], [old]]):
+    for number, releases in enumerate([[old], [new], [new, old], [old, new], [new], [old]]):
         ports = sorted(exit_stack.enter_context(reserve_port()) for _ in releases)  # The port breaks a tie in age.
         seed_ports = [int(worker.port) for worker in previous] or ports
         workers = [AppNode(tmp_path / f"pod{number}" / str(port), port, seed_ports) for port in ports]
@@ -317,23 +352,13 @@ def read_repair_ids(release: Release, node: LocalNode) -> set[str]:
     }
 
 
-def check_strategy_is_reported(release: Release, node: LocalNode) -> None:
+def check_strategy_is_reported(new: Release, release: Release, node: LocalNode) -> None:
     """Check that the checkout's nodetool notices whether a coordinator of ``release`` has applied ``--strategy``."""
-    command = [
-        *NEW.prefix,
-        sys.executable,
-        "-m",
-        "gossiper_tools.nodetool",
-        "-p",
-        node.port,
-        "repair",
-        "--strategy=tree",
-    ]
-    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_SECONDS_MAX)
-    assert (result.returncode, "ignored" in result.stderr) == ((0, False) if release is NEW else (4, True)), result
+    result = new.execute_nodetool(node, "repair --strategy=tree")
+    assert (result.status, "ignored" in result.err) == ((0, False) if release is new else (4, True)), result
 
 
-def test_kvstore_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
+def test_kvstore_is_upgraded_and_rolled_back(old: Release, new: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
     # Without automatic repairs, the writes that a node has missed are left to the repair that the test runs.
     nodes = [LocalNode(tmp_path / name, repair_period_seconds=0) for name in NAMES]
     for node in nodes:
@@ -344,7 +369,7 @@ def test_kvstore_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, exit_
     host_ids = read_host_ids(old, nodes[0])
 
     with keep_writing(nodes) as acknowledged:
-        for node, release in plan_steps(nodes, old):
+        for node, release in plan_steps(nodes, old, new):
             repair_ids = read_repair_ids(release, node)
             release.run_nodetool(node, "drain")
             assert node.stop() == 0
@@ -356,8 +381,8 @@ def test_kvstore_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, exit_
             assert read_repair_ids(release, node) >= repair_ids
             assert read_host_ids(release, node) == host_ids
             assert release.run_nodetool(node, "repair")["rows_moved"] > 0
-            check_strategy_is_reported(release, node)
-            for tool_release, target in pair_nodetools(nodes, old):
+            check_strategy_is_reported(new, release, node)
+            for tool_release, target in pair_nodetools(nodes, old, new):
                 assert read_host_ids(tool_release, target) == host_ids
                 expected = acknowledged.copy()
                 tool_release.run_nodetool(target, "repair")
@@ -369,11 +394,11 @@ def test_kvstore_is_upgraded_and_rolled_back(old: Release, tmp_path: Path, exit_
 # -- the format samples ----------------------------------------------------------------------------------------------
 
 
-def test_samples_of_the_last_release_are_unchanged(old: Release) -> None:
+def test_samples_of_the_last_release_are_unchanged(old_directory: Path) -> None:
     """A test in ``formats`` must not be silenced by overwriting its sample."""
     for pattern in "formats/*", "gossip_protocol_*":
-        paths = [path.relative_to(old.directory) for path in old.directory.glob(f"tests/data/{pattern}")]
+        paths = [path.relative_to(old_directory) for path in old_directory.glob(f"tests/data/{pattern}")]
         assert paths
-        assert [path for path in paths if (ROOT / path).read_bytes() != (old.directory / path).read_bytes()] == [], (
+        assert [path for path in paths if (ROOT / path).read_bytes() != (old_directory / path).read_bytes()] == [], (
             ADVICE
         )

@@ -21,6 +21,7 @@ import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import cache
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -143,12 +144,17 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 Install = Callable[..., Installation]
 
 
-def run_uv(*arguments: str) -> None:
-    # uv does not read pip's configuration, so pass on the settings of a private index.
+@cache
+def read_index_variables() -> dict[str, str]:
+    """Return the variables that give uv the settings of a private index, because it does not read those of pip."""
     settings = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
     names = {"index-url": "UV_DEFAULT_INDEX", "cert": "SSL_CERT_FILE"}
     pairs = re.findall(r"(?m)^(\S+)\.(index-url|cert)='(.+)'$", settings)
-    variables = {names[key]: value for section, key, value in sorted(pairs, key=lambda pair: pair[0] == ":env:")}
+    return {names[key]: value for section, key, value in sorted(pairs, key=lambda pair: pair[0] == ":env:")}
+
+
+def run_uv(*arguments: str) -> None:
+    variables = read_index_variables()
     command = [find_uv_bin(), "--no-config", *arguments]
     result = subprocess.run(command, env=variables | os.environ, text=True, capture_output=True, check=False)
     assert result.returncode == 0, f"uv failed: {result.stderr}"

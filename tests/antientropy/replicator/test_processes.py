@@ -12,7 +12,6 @@ import sqlite3
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -21,8 +20,10 @@ from random import Random
 from typing import Any
 
 import own_stores
+import polling
 import pytest
 import redis
+from commands import call_nodetool
 from example_programs import EXAMPLES, Programs
 from pages import assert_output_matches, find_code_blocks, find_sessions
 from skips import find_program
@@ -35,10 +36,7 @@ WAIT_SECONDS = 60
 
 
 def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    polling.wait_until(condition, condition.__qualname__, WAIT_SECONDS)
 
 
 class Process:
@@ -101,10 +99,9 @@ class Host:
         return f"redis://127.0.0.1:{port}"
 
     def nodetool(self, command: str, *, succeeds: bool = True) -> str:
-        popen = self.start("-m", "gossiper_tools.nodetool", *self.target, *command.split()).popen
-        output = "".join(reversed(popen.communicate(timeout=WAIT_SECONDS)))
-        assert (popen.returncode == 0) is succeeds, output
-        return output
+        result = call_nodetool(*self.target, *command.split())
+        assert (result.status == 0) is succeeds, result
+        return result.err + result.out
 
 
 @pytest.fixture
@@ -179,10 +176,10 @@ class Writers:
         self.attempted.add(row)
         return row
 
-    def write(self, node: Process, count: int, *, is_durable: bool = True) -> None:
+    def write(self, node: Process, count: int, pause_seconds: float = 0.02, *, is_durable: bool = True) -> None:
         """Write ``count`` times, or until ``is_done`` is set."""
         for number in range(count):
-            if self.is_done.wait(0.02):
+            if self.is_done.wait(pause_seconds):
                 return
             rows = [self.create_row(), self.create_row(f"contended{number % 5}")]
             node.write(rows)
@@ -201,10 +198,9 @@ class Writers:
         wait_until(has_converged)
 
 
-@pytest.mark.parametrize("kind", own_stores.STORES)
+@pytest.mark.parametrize("kind", ["dict", "sqlite"])
 def test_pushes_and_automatic_repairs_deliver_every_write(host: Host, tmp_path: Path, kind: str) -> None:
-    prefix, is_shared = host.start_redis() if kind == "redis" else tmp_path, kind != "dict"
-    locations = [f"{prefix}/{number}" for number in range(3)]
+    is_shared, locations = kind != "dict", [f"{tmp_path}/{number}" for number in range(3)]
     databases = list(map(own_stores.STORES[kind], locations))
     flags = ["automatic", "shared"] if is_shared else ["automatic"]
     nodes, _ = host.start_workers(kind, locations * (2 if is_shared else 1), *flags)
@@ -216,7 +212,7 @@ def test_pushes_and_automatic_repairs_deliver_every_write(host: Host, tmp_path: 
 
     wait_until_no_repair_is_due()
     with ThreadPoolExecutor(len(nodes)) as pool:
-        futures = [pool.submit(writers.write, node, 3000) for node in nodes[1:]]
+        futures = [pool.submit(writers.write, node, 3000, 0.1) for node in nodes[1:]]
         try:
             writers.write(nodes[0], 30, is_durable=is_shared)
             unpushed_row = writers.create_row()

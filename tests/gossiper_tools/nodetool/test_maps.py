@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import subprocess
-import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
@@ -13,6 +11,7 @@ from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
+from commands import call_nodetool
 from example_programs import Programs
 
 from antientropy import SharedMap
@@ -21,10 +20,8 @@ from gossiper import GossipConfig, Gossiper
 
 
 def run_nodetool(port: str, *arguments: str) -> tuple[int, str]:
-    command = [sys.executable, "-m", "gossiper_tools.nodetool", "-p", port, *arguments]
-    process = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert "Traceback" not in process.stderr
-    return process.returncode, process.stdout.strip()
+    result = call_nodetool("-p", port, *arguments)
+    return result.status, result.out.strip()
 
 
 @pytest.mark.slow
