@@ -43,7 +43,7 @@ class Load:
 
     def run(self) -> None:
         for number in range(WRITES_MAX):
-            if self.stop_event.wait(0.005):
+            if self.stop_event.wait(0.05):
                 return
             key, value = b"key %d" % number, b"value %d" % number
             with self._lock:

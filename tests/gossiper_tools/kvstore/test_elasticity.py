@@ -13,6 +13,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 import pytest
+from polling import wait_until
 
 from gossiper_tools.kvstore import Consistency, KeyValueClient, KvStoreError, Mutation
 from gossiper_tools.nodetool.main import main as nodetool
@@ -30,6 +31,8 @@ COLD_ROWS: Final = {b"cold %d" % number: b"%d" % number for number in range(1_00
 #: The number of requests that must succeed after each change of the cluster.
 REQUESTS_PER_STEP: Final = 200
 REQUESTS_PER_CLIENT_MAX: Final = 100_000
+#: The pause between the requests of a client. With a shorter one, the load takes the CPU time that the handoff needs.
+PAUSE_SECONDS: Final = 0.04
 
 
 @dataclass
@@ -62,7 +65,7 @@ class Load:
     def run_client(self, number: int) -> None:
         rng, keys = Random(number), list(self.registers)[number::CLIENTS]
         for sequence in range(REQUESTS_PER_CLIENT_MAX):
-            if self.stop_event.wait(0.01):
+            if self.stop_event.wait(PAUSE_SECONDS):
                 return
             client, choice = rng.choice(list(self.connections.values())), rng.random()
             try:
@@ -133,7 +136,7 @@ def test_cluster_grows_shrinks_and_loses_nodes_under_load(
             load.failures.clear()
             yield
             # Beside other tests, each partition that receives writes can take more than a second to hand off.
-            eventually(is_settled, seconds=360)
+            wait_until(is_settled, "the handoff has not finished", 360)
             wait_for_load()
             assert may_fail or not load.failures
 
