@@ -49,7 +49,7 @@ def ca(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Authority:
 def test_certificate_is_reloaded_after_interrupted_checks(ca: Authority) -> None:
     tls = CertificateTls(directory := ca.issue("node"))
     with send_signals() as interrupter:
-        for _ in range(scale_for_soak(40)):
+        for _ in range(scale_for_soak(20, factor=8)):
             ca.issue("node")
             for _ in range(50):
                 interrupter.interrupt(lambda: tls.material, within_seconds=0.0003)

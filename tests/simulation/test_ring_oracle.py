@@ -64,7 +64,7 @@ DEFECTS = {
 }
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(3))  # Three seeds cover each number of copies.
 def test_rows_reach_their_owners(seed: int) -> None:
     options = Options(seed=seed, ring=True)
     assert run_seed(options).violation is None, options.command()

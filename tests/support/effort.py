@@ -7,9 +7,8 @@ from typing import Final
 
 #: True in ``make soak``, which runs every test file that uses Hypothesis or this module.
 IS_SOAK: Final = bool(os.environ.get("NEW_EXAMPLES"))
-_SOAK_FACTOR: Final = 4
 
 
-def scale_for_soak(count: int) -> int:
-    """Return `count` examples or seeds, or four times as many in ``make soak``."""
-    return count * _SOAK_FACTOR if IS_SOAK else count
+def scale_for_soak(count: int, factor: int = 4) -> int:
+    """Return `count` examples or seeds, or `factor` times as many in ``make soak``."""
+    return count * factor if IS_SOAK else count

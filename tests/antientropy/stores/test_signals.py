@@ -90,7 +90,7 @@ def test_tree_matches_the_rows_after_each_interrupted_call(store: Store, monkeyp
     with send_signals() as interrupter:
         replica = Replica(store, tree_depth=1)
         replica.open()
-        for number in range(scale_for_soak(2_000)):
+        for number in range(scale_for_soak(1_000, factor=8)):
             interrupter.interrupt(partial(call, number), within_seconds=0.001)
             call_in_thread(partial(check_store, store, replica))
     replica.close()
@@ -119,7 +119,7 @@ def test_store_can_be_reopened_after_an_interrupted_open_or_close(tmp_path: Path
         opened[-1].close()
 
     with send_signals() as interrupter:
-        for _ in range(scale_for_soak(1_000)):
+        for _ in range(scale_for_soak(500, factor=8)):
             interrupter.interrupt(open_and_close, within_seconds=0.002, signals_max=1)
             while opened:
                 call_in_thread(opened.pop().close)

@@ -10,6 +10,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from effort import scale_for_soak
 from members import Members, cluster_of
 from relays import Relay, are_all_alive, create_member, find_free_port, wait_until
 
@@ -49,11 +50,7 @@ def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "bridge_index", "seconds"),
-    [
-        (12, 0, 15),
-        *(pytest.param(24, index, 60, marks=pytest.mark.slow) for index in (0, 11, 23)),
-        pytest.param(49, 30, 15, marks=pytest.mark.slow),
-    ],
+    [(12, 0, 15), (24, 0, scale_for_soak(15)), (24, 11, 60), (24, 23, scale_for_soak(15)), (49, 30, 15)],
 )
 @pytest.mark.timeout(400)
 def test_halves_that_are_joined_by_one_member_convict_nobody(size: int, bridge_index: int, seconds: int) -> None:
