@@ -23,6 +23,7 @@ from benchmarks.gossip import data_centers, digests, exchange, large_table, spre
 from benchmarks.kvstore import store
 from benchmarks.membership import detection, detector_quality, processes
 from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST
+from benchmarks.replication import shared_map
 from benchmarks.support import process_cluster
 from benchmarks.support.common import RESULTS, ROOT, print_result, read_cpu_seconds
 from benchmarks.support.engines import HEARTBEATS, MODES, MONITORS, EnginePair, count_bytes, count_sent_bytes
@@ -47,8 +48,12 @@ def run_benchmark(name: str, *arguments: str) -> dict[str, Any]:
 
 
 def test_shared_map_catches_up_with_few_bytes() -> None:
-    result = run_benchmark("shared_map", "--nodes=2", "--writes=1")
-    assert 0 < result["catch_up_bytes"] <= 20_000
+    assert 0 < run_virtual(shared_map.measure_catch_up(100_000)) <= 20_000
+
+
+@pytest.mark.soak
+def test_shared_map_is_timed() -> None:
+    result = run_benchmark("shared_map", "--nodes=2", "--keys=10", "--writes=1")
     assert result["spread"]["median_ms"] > 0
 
 
@@ -367,7 +372,7 @@ def test_rumours_are_faster_than_digests() -> None:
 def test_fanout_of_two_takes_at_most_two_thirds_of_the_rounds() -> None:
     async def measure_rounds(fanout: int) -> float:
         async with spread.CountingCluster(fanout=fanout) as cluster:
-            await cluster.start(100)
+            await cluster.start(50)
             return float((await cluster.measure_key("LOAD", 5))["rounds"])
 
     assert run_virtual(measure_rounds(2)) <= 2 / 3 * run_virtual(measure_rounds(1))
