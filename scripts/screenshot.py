@@ -52,6 +52,8 @@ def pause_twice(page: Page) -> None:
     # Its watcher must not be node3, because killing that node would discard what it has learned.
     row = page.locator("#gaps > div", has_text="node4")
     for _ in range(2):
+        # A watcher can time a pause only after regular heartbeats. These are the current silence and three gaps.
+        expect(row.locator("polygon:nth-child(-n+4):not(.late)")).to_have_count(4)
         page.get_by_role("button", name="pause node4").click()
         expect(row).to_contain_text(re.compile(r"silent ([6-9]|\d\d)\."))
         page.get_by_role("button", name="resume node4").click()
