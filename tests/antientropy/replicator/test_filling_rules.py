@@ -97,6 +97,7 @@ def test_worker_follows_a_stale_one_only_if_it_may_serve_stale_rows_too(serve_st
         second.replicator_type = partial(AsyncReplicator, serve_stale=serve_stale)
         await start(cluster, first, second)
         assert (first.is_ready(), second.is_ready()) == (True, serve_stale)
+        assert serve_stale or "kv" in second.member.not_ready_reason()
 
 
 @pytest.mark.slow
@@ -202,6 +203,83 @@ def test_copy_does_not_count_if_its_source_has_restarted_before_its_end() -> Non
         source.scan = fail
         await asyncio.sleep(20)
         assert not new.is_ready()
+
+
+def test_copy_from_all_stores_does_not_count_if_the_last_has_restarted_before_its_end() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        first, last, new = Store(ROWS), Store(ROWS), SteadyStore({}, HOUR)
+        new.row_seconds = 1
+        await start(cluster, first, last, new)
+        await cluster.wait_until(lambda: new.rows == ROWS)
+        await cluster.kill(last.member)
+        await cluster.restart(last.member, wait=False)
+        last.scan = fail
+        await asyncio.sleep(10)
+        assert not new.is_ready()
+
+
+def test_failed_copy_names_the_store_and_the_function() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await start_source(cluster)
+        new = Store({}, HOUR, name="broken")
+        new.merge = fail
+        await start(cluster, new)
+        assert all(word in new.member.not_ready_reason() for word in ("merge()", "broken"))
+
+
+def test_rows_that_a_store_has_sent_before_it_stops_during_its_first_copy_reach_the_others() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        sources, new = [await start_source(cluster) for _ in range(2)], SlowStore({"own": (1, "v")}, HOUR)
+        await sources[0].repair()
+        new.scan_seconds = 2
+        await cluster.start_node(setup=new.attach, wait=False, join_timeout_seconds=1)
+        await cluster.wait_until(lambda: any("own" in source.rows for source in sources))
+        assert not new.is_ready()
+        await cluster.stop(new.member)
+        await cluster.wait_until(lambda: all("own" in source.rows for source in sources), timeout_seconds=45)
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_late_mark_is_awaited_unless_all_filled_stores_have_been_copied(count: int) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        sources, mark_key = [await start_source(cluster) for _ in range(count)], build_gossip_key("FILLED_", "kv")
+        await sources[0].member.publish({mark_key: "filling"})
+        await cluster.converged()
+        await start(cluster, new := Store({}, HOUR))
+        assert (new.rows, new.is_ready()) == (ROWS, count == 1)
+        await sources[0].member.publish({mark_key: "filled"})
+        await cluster.wait_until(new.is_ready)
+
+
+def test_worker_that_takes_over_waits_for_a_store_that_was_filled_while_it_followed() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        source, (first, second) = await start_source(cluster, name="old"), (Store({}, HOUR, name="db") for _ in "12")
+        source.scan = fail
+        await start(cluster, first, second)
+        await cluster.kill(source.member)
+        await cluster.start_node(source.member.endpoint, seeds=[second.member.endpoint])
+        await cluster.converged()
+        await cluster.stop(first.member)
+        await asyncio.sleep(10)
+        assert "store old" in second.member.not_ready_reason()
+
+
+def test_store_warns_if_a_broken_one_may_have_a_missed_write(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        behind, broken = [await start_source(cluster) for _ in range(2)]
+        behind.reject("missed".__eq__)
+        broken.scan = fail
+        broken.replicator.push([("missed", 1, "v"), ("other", 1, "v")])
+        await asyncio.sleep(2)
+        await cluster.start_node(setup=Store({}, HOUR).attach)
+        (record,) = (record for record in caplog.records if "may be behind" in record.message)
+        assert record.name.startswith("antientropy.")
 
 
 def test_oldest_store_copies_first_if_none_is_filled() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -11,9 +12,9 @@ import pytest
 from commands import run_nodetool
 from replicated_dicts import HOUR, SlowStore, Store, count_scans, fail, in_cluster, number_rows
 
-from antientropy import AsyncReplicator
+from antientropy import AsyncReplicator, StoreError
 from antientropy.replicator import handover, pushes
-from antientropy.replicator.calls import request_take_over
+from antientropy.replicator.calls import TakeOverReply, request_take_over
 from antientropy.scanned.spool import Spool
 from gossiper import AsyncGossiper, GossipConfig, UnreachableError
 from gossiper.testing import MemoryCluster
@@ -292,6 +293,122 @@ def test_last_store_is_asked_again_if_it_falls_silent(
         assert new.rows == old.rows
 
 
+def script_successors(monkeypatch: pytest.MonkeyPatch, *outcomes: TakeOverReply | Exception) -> list[str]:
+    """Give the first requests these outcomes, and the others none. Return the list of the endpoints that were asked."""
+    asked: list[str] = []
+
+    async def request(_member: AsyncGossiper, _keyspace: str, endpoint: str, _seconds: float) -> TakeOverReply:
+        asked.append(endpoint)
+        if len(asked) > len(outcomes):
+            await asyncio.Event().wait()
+        if isinstance(outcome := outcomes[len(asked) - 1], Exception):
+            raise outcome
+        return outcome
+
+    monkeypatch.setattr(handover, "request_take_over", request)
+    return asked
+
+
+async def start_workers(cluster: MemoryCluster, names: str) -> list[AsyncGossiper]:
+    """Start a worker of an empty store for each letter. Only the first hands over, and has a minute for that."""
+    for position, name in enumerate(names):
+        store = Store({}, HOUR, name=name)
+        store.replicator_type = partial(AsyncReplicator, hand_over=not position)
+        await cluster.start_node(setup=store.attach, shutdown_grace_seconds=60)
+    await cluster.converged()
+    return list(cluster.nodes)
+
+
+@pytest.mark.parametrize(
+    ("names", "outcome", "count"),
+    [
+        pytest.param("ab", UnreachableError("", "refused", may_have_run=False), 1, id="ended"),
+        pytest.param("abc", UnreachableError("", "lost", may_have_run=True), 2, id="silent, but not the last"),
+        pytest.param("abb", TakeOverReply("rejected"), 1, id="worker of a store that has failed"),
+    ],
+)
+def test_hopeless_request_is_not_repeated(
+    names: str, outcome: TakeOverReply | Exception, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked = script_successors(monkeypatch, outcome, TakeOverReply())
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, *_ = await start_workers(cluster, names)
+        await cluster.stop(old)
+        assert len(asked) == len(set(asked)) == count
+
+
+def test_stores_that_stop_together_ask_different_successors(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = script_successors(monkeypatch, *[TakeOverReply()] * 5)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        members = [await cluster.start_node(setup=Store({}, HOUR).attach) for _ in range(5)]
+        await cluster.converged()
+        await time_stop(cluster, *members[1:])
+        assert len(set(asked)) > 2
+
+
+def test_successor_that_is_down_is_awaited_only_if_it_is_the_last(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    asked = script_successors(monkeypatch)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, *_ = await start_workers(cluster, "abc")
+        stop = asyncio.create_task(cluster.stop(old))
+        await cluster.wait_until(lambda: len(asked) == 1)
+        await cluster.kill(cluster.node(asked[0]))
+        await cluster.wait_until(lambda: len(asked) == 2, timeout_seconds=30)
+        await cluster.kill(cluster.node(asked[1]))
+        await asyncio.sleep(40)
+        assert (old.is_alive(asked[-1]), stop.done(), caplog.text.count("the stop waits")) == (False, False, 1)
+        await stop
+
+
+@pytest.mark.parametrize("ending", ["successor stops", "leave"])
+def test_wait_ends_if_no_copy_can_finish(ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = script_successors(monkeypatch)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, other = await start_workers(cluster, "ab")
+        stop = asyncio.create_task(time_stop(cluster, old))
+        await cluster.wait_until(lambda: bool(asked))
+        await (old.leave() if ending == "leave" else cluster.stop(other))
+        assert await stop < 10
+
+
+def test_queued_rows_go_first_and_cause_no_repair() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores = old, new = await start(cluster, 2)
+        new.merge_seconds = 0.2
+        old.put("queued")
+        await cluster.stop(old.member)
+        assert (new.received, count_scans(stores)) == (["queued"], 2)
+
+
+def test_store_that_was_never_ready_hands_over_the_rows_that_it_has_taken_over() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, broken, new = Store(ROWS, HOUR), Store(ROWS, HOUR), Store({}, HOUR)
+        for store in old, broken:
+            await cluster.start_node(setup=store.attach)
+        old.scan = broken.scan = fail
+        await cluster.start_node(setup=new.attach, wait=False)
+        await cluster.converged()
+        old.rows, old.scan = ROWS | UNPUSHED, old.list_rows
+        await request_take_over(old.member, "kv", new.member.endpoint, 5)
+        await cluster.kill(old.member)
+        broken.scan = broken.list_rows
+        assert not new.is_ready()
+        await cluster.stop(new.member)
+        assert broken.rows == old.rows
+
+
 def test_interrupted_stop_ends_the_handover_and_is_announced(caplog: pytest.LogCaptureFixture) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -330,6 +447,36 @@ def test_restart_that_missed_writes_takes_three_scans_and_forwards_its_own_rows(
         await cluster.restart(returning.member)
         await asyncio.sleep(70)
         assert (count_scans(stores), all(store.rows == returning.rows for store in stores)) == (6, True)
+
+
+@pytest.mark.parametrize("obstacle", ["too many rows", "copy deleted"])
+def test_own_rows_that_cannot_be_forwarded_are_left_to_a_repair(obstacle: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def read_deleted_copy(*_: object) -> Iterator[Any]:
+        yield from ()
+        raise StoreError("not scanned")
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        others = await start(cluster, 2)
+        if obstacle == "too many rows":
+            monkeypatch.setattr("antientropy.core.copies.add_tokens", lambda *_: None)
+        else:
+            monkeypatch.setattr("antientropy.replicator.copying.read_rows", read_deleted_copy)
+        await cluster.start_node(setup=Store(ROWS | UNPUSHED, HOUR).attach)
+        await cluster.wait_until(lambda: all("unpushed" in store.rows for store in others), timeout_seconds=45)
+
+
+def test_takeover_only_pulls_and_fails_in_time_for_an_unknown_member() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, new = (Store(ROWS, HOUR) for _ in range(2))
+        for store in old, new:
+            await cluster.start_node(setup=store.attach)
+        new.rows |= UNPUSHED
+        assert await request_take_over(old.member, "kv", new.member.endpoint, 5) == TakeOverReply()
+        assert old.rows == ROWS
+        reply: Any = await old.member.call(new.member.endpoint, "replicator/kv/take_over", "127.0.0.9:7000")
+        assert reply["fault"]
 
 
 def test_unpushed_row_reaches_every_store_although_another_has_caught_up_with_it() -> None:

@@ -171,6 +171,21 @@ def test_fault_of_a_copy(outcome: CopyReport, words: list[str]) -> None:
     assert all(word in fault for word in words), fault
 
 
+def test_report_lists_the_sent_rows_until_there_are_too_many() -> None:
+    outcome = CopyReport()
+    outcome.add_sent(range(16_384))
+    outcome.add_sent([0])
+    assert outcome.sent_tokens == set(range(16_384))
+    for token in 16_384, 0:  # A partial list would pass for all rows that the other stores lack.
+        outcome.add_sent([token])
+        assert outcome.sent_tokens is None
+
+
+def test_report_of_a_repair_that_has_not_started_claims_nothing() -> None:
+    outcome = CopyReport()
+    assert (outcome.is_repair_complete, outcome.differing_count, outcome.merges.tokens) == (False, 0, set())
+
+
 @pytest.mark.parametrize(("complete_to", "expected"), [(TOKEN_MAX, 3), (100, None)])
 def test_session_counts_the_missing_versions_only_if_it_has_compared_all_rows(complete_to: int, expected: int) -> None:
     def build(rows: list[tuple[int, int]], digest: int) -> RowDigests:
