@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import cache
@@ -27,6 +28,7 @@ from gossiper import AsyncGossiper
 from gossiper.testing import MemoryCluster, run
 
 KEYS = [f"key{number}" for number in range(40)]
+PARTITIONS = sorted(set(map(ApplicationStore.partition_of, KEYS)))
 Rows = list[tuple[str, int, str]]
 #: The endpoint of each node, by its letter.
 ENDPOINTS = {name: f"127.0.0.{number}:7000" for number, name in enumerate("abcdef", start=1)}
@@ -298,6 +300,36 @@ def test_host_filter_need_not_name_an_owner_of_the_stray_rows() -> None:
         assert ((await a.repair(peers=[ENDPOINTS["b"]])).state, a.dropped) == (RepairState.COMPLETED, [])
 
 
+def test_primary_repair_does_not_take_the_other_owned_partitions_for_stray_ones() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, _ = await start(cluster, 2, "ab")
+        assert (await a.repair(primary_only=True)).selected_ratio == 0.5
+
+
+@pytest.mark.parametrize("names_tokens", [False, True])
+def test_stray_rows_are_handed_off_within_the_named_tokens_and_data_center(names_tokens: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, _, _ = await start(cluster, 3, "a")
+        set_ring(nodes, "abc")
+        if names_tokens:
+            result = await a.repair(token_ranges=[TokenRange(0, 1)])
+        else:
+            result = await a.repair(datacenters=[a.member.config.datacenter])
+        assert (result.state, bool(a.dropped)) == (RepairState.COMPLETED, not names_tokens)
+
+
+def test_owner_that_disputes_one_partition_keeps_its_rows_from_being_dropped() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, b = await start(cluster, 2, "a")
+        set_ring(nodes, "b")
+        vars(b)["owners"] = lambda partition: place("a" if partition == PARTITIONS[0] else "b", 1, partition)
+        result = await a.repair(token_ranges=[TokenRange.full()])
+        assert (result.state, PARTITIONS[0] in result.handed_off) == (RepairState.PARTIAL, False)
+
+
 def test_repair_is_partial_if_its_node_becomes_an_owner_meanwhile() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -314,6 +346,40 @@ def test_partition_that_returns_during_the_handoff_is_kept() -> None:
         a.hooks["drop"] = lambda _: set_ring(nodes, "a")
         result = await a.repair()
         assert (result.state, len(result.handed_off)) == (RepairState.PARTIAL, 1)
+
+
+def list_counts(note: str) -> list[int]:
+    return list(map(int, re.findall(r"-?\d+", note)))
+
+
+def test_owner_that_fails_delays_only_its_own_partitions_and_the_note_counts_the_others() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, b, c = await start(cluster, 3, "a", copies=1)
+        set_ring(nodes, "bc")
+        b.hooks["merge"] = fail
+        result = await a.repair()
+        assert (set(a.rows), set(c.rows)) == (set(filter(b.owns, KEYS)), set(filter(c.owns, KEYS)))
+        assert list_counts(result.notes[0]) == [len(PARTITIONS), len(result.handed_off), len(c.rows)]
+        assert list_counts((await a.repair()).notes[0]) == [len(PARTITIONS) - len(result.handed_off), 0]
+
+
+@pytest.mark.parametrize("does_last_drop_fail", [False, True])
+def test_partition_that_returns_is_reported_and_does_not_delay_the_others(does_last_drop_fail: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, _ = await start(cluster, 2, "a")
+        set_ring(nodes, "b")
+
+        def change_owners(rows: Rows) -> None:
+            vars(a)["owners"] = lambda partition: place("a" if partition == PARTITIONS[1] else "b", 1, partition)
+            if does_last_drop_fail and ApplicationStore.partition_of(rows[0][0]) == PARTITIONS[-1]:
+                fail()
+
+        a.hooks["drop"] = change_owners
+        result = await a.repair(token_ranges=[TokenRange.full()])  # All partitions share one range.
+        assert list(result.handed_off) == [PARTITIONS[0], *PARTITIONS[2:]]
+        assert (len(result.faults), "owners" in result.message) == (1 + does_last_drop_fail, True)
 
 
 @pytest.mark.parametrize(("is_cancelled", "seconds"), [(False, 5), (True, 5), (False, 150)])
@@ -365,7 +431,8 @@ def test_drop_that_fails_makes_the_repair_partial() -> None:
 
 
 @pytest.mark.parametrize(
-    "owners", [fail, *(lambda _, reply=reply: reply for reply in (None, [], "a:1", ["a"], [1], {"a:1"}, ["a:1"] * 2))]
+    "owners",
+    [fail, *(lambda _, reply=reply: reply for reply in (None, [], "a:1", ["a:1", "a"], [1], {"a:1"}, ["a:1"] * 2))],
 )
 def test_invalid_placement_gives_one_error(owners: Any) -> None:
     @in_cluster

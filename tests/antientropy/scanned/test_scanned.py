@@ -100,6 +100,14 @@ async def test_check_passes_if_later_writes_have_replaced_all_merged_rows(table:
     assert table.copy.counts == MergeCounts(stored=2)
 
 
+async def test_one_absent_row_fails_only_a_check_that_needs_all(table: Table) -> None:
+    await table.receive("ab")
+    del table.rows["a"]
+    with pytest.raises(StoreError, match="lacks 1 "):
+        await table.copy.check_merged_rows(lambda _: None, needs_all=True)
+    await table.check()
+
+
 async def test_later_writes_to_other_keys_do_not_hide_a_missing_commit(table: Table) -> None:
     await table.receive("ab")
     table.rows = dict.fromkeys("xy", (6, "later"))
