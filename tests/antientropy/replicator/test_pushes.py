@@ -14,6 +14,7 @@ import pytest
 from replicated_dicts import HOUR, Rows, SlowStore, Store, count_scans, fail, in_cluster, start, start_settled
 
 from antientropy import VALUE_BYTES_MAX, AsyncReplicator, Replicator
+from antientropy.replicator.calls import fetch_description
 from gossiper import AsyncGossiper, CallError, Gossiper, LifecycleError, RemoteError
 from gossiper.testing import MemoryCluster
 
@@ -263,6 +264,45 @@ def test_rejected_row_counts_as_a_miss_and_is_logged_by_the_library(caplog: pyte
         assert count_misses(a) == 1
         (record,) = (record for record in caplog.records if "has rejected the key" in record.message)
         assert record.name == "antientropy.replicator.pushes"
+
+
+@pytest.mark.parametrize("is_burst", [False, True])
+def test_rows_that_exceed_a_queue_count_as_a_miss_immediately(is_burst: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("antientropy.replicator.pushes.QUEUED_BYTES_MAX", 10_000)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,), slow = await start(cluster, {}), SlowStore({})
+        slow.merge_seconds = 1
+        await cluster.start_node(setup=slow.attach)
+        for key in range(30):
+            a.put(key, value=bytes(1_000))
+            if not is_burst:
+                await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)
+        assert count_misses(a) > 0
+
+
+def test_first_success_after_a_miss_ends_the_backoff_of_the_repairs() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {}, {}, interval_seconds=HOUR)
+        b.merge, a.rows["unpushed"] = fail, (1, "v")
+        a.put("missed")
+        await asyncio.sleep(4)
+        for _ in range(5):
+            await a.replicator.repair()
+        b.merge = b.store_rows
+        await cluster.wait_until(lambda: a.rows == b.rows, timeout_seconds=45)
+
+
+def test_member_reports_whether_it_pushes_to_the_caller() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        client = await cluster.start_node()
+        a, b = await start(cluster, {}, {})
+        replies = [await fetch_description(caller, "kv", a.member.endpoint, 1) for caller in (b.member, client)]
+        assert [reply.knows_caller for reply in replies] == [True, False]
 
 
 def test_retries_of_the_same_rows_count_as_one_miss() -> None:

@@ -116,6 +116,7 @@ class Member:
     [
         pytest.param([], B1, True, False, id="store joins"),
         pytest.param([B1_DOWN], B1, True, False, id="store returns"),
+        pytest.param([build_view("b1", "unknown")], build_view("b1", "alive", 2), True, False, id="store restarts"),
         pytest.param([B2], B1, False, False, id="further member"),
         pytest.param([], build_view("client"), False, False, id="member without a store"),
         pytest.param([], B1_DOWN, False, False, id="old crash"),
@@ -138,6 +139,22 @@ def test_only_arrivals_and_crashes_request_a_repair(
         await a.learn(new)
         await a.learn(new, "an event without a view")
         assert (a.shared.status.is_requested, a.shared.has_unrepaired_miss) == (False, False)
+
+
+@pytest.mark.parametrize("has_miss", [False, True])
+@pytest.mark.parametrize("last", [None, RepairState.FAILED, RepairState.COMPLETED])
+def test_store_that_is_filling_needs_no_repair_only_if_the_others_are_in_sync(
+    last: RepairState | None, has_miss: bool
+) -> None:
+    @in_virtual_time
+    async def _() -> None:
+        a = Member("a1")
+        if last is not None:
+            a.record_attempt(last)
+        if has_miss:
+            a.shared.record_possible_miss()
+        await a.learn(build_view("b1", **{build_gossip_key("FILLED_", "kv"): "filling"}))
+        assert a.shared.status.is_urgent == (has_miss or last is not RepairState.COMPLETED)
 
 
 def test_only_the_first_miss_and_the_first_success_after_it_are_urgent() -> None:

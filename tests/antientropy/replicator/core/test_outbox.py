@@ -39,6 +39,11 @@ def test_new_store_gets_no_more_recent_rows_than_the_limit() -> None:
     assert list(outbox.queues["new"]) == entries[-3:]
 
 
+@pytest.mark.parametrize("row_count", [0, 10])
+def test_offset_counts_the_bytes_of_all_rows_that_were_added(row_count: int) -> None:
+    assert fill_outbox(row_count)[0].offset == row_count * ROW_BYTES
+
+
 def test_memory_is_bounded_if_no_store_ever_appears() -> None:
     outbox = Outbox(100_000)
     tracemalloc.start()
