@@ -32,10 +32,6 @@ LIVENESS_TESTS: Final = "gossiper/core/detection/test_monitors_rules.py gossiper
 ROLE_TESTS: Final = (
     "gossiper/coordination/election/test_leadership_rules.py gossiper/coordination/jobs/test_job_rules.py"
 )
-REPLICATOR_TESTS: Final = " ".join(
-    f"antientropy/replicator/test_{name}.py"
-    for name in ("pushes", "hints", "summaries", "shared_stores", "automatic_repairs")
-)
 
 #: Maps a name to a module and its test files, which are relative to ``tests/``. Each file adds to the run time.
 TARGETS: Final = {
@@ -87,10 +83,18 @@ TARGETS: Final = {
     "stop_rules": ("antientropy/replicator/core/handover.py", "antientropy/replicator/core/test_stop_rules.py"),
     "catch_up": ("antientropy/replicator/core/catch_up.py", "antientropy/replicator/core/test_stop_rules.py"),
     "handover": ("antientropy/replicator/handover.py", "antientropy/replicator/test_handover.py"),
-    **{name: (f"antientropy/replicator/{name}.py", REPLICATOR_TESTS) for name in ("copying", "election", "sources")},
+    "copying": (
+        "antientropy/replicator/copying.py",
+        "antientropy/replicator/test_filling_rules.py antientropy/replicator/test_handover.py",
+    ),
+    "election": ("antientropy/replicator/election.py", "antientropy/replicator/test_sources_and_election.py"),
+    "sources": ("antientropy/replicator/sources.py", "antientropy/replicator/test_sources_and_election.py"),
     "repair_placement": ("antientropy/repair/placement.py", "antientropy/test_placement.py"),
     "stray_rows": ("antientropy/repair/coordinator/handoff.py", "antientropy/test_placement.py"),
-    "pushes": ("antientropy/replicator/pushes.py", REPLICATOR_TESTS),
+    "pushes": (
+        "antientropy/replicator/pushes.py",
+        " ".join(f"antientropy/replicator/test_{name}.py" for name in ("pushes", "hints", "handover")),
+    ),
     "outbox": (
         "antientropy/replicator/core/outbox.py",
         "antientropy/replicator/core/test_outbox.py antientropy/replicator/test_hints.py",
