@@ -236,7 +236,7 @@ def build_summary(results: Json) -> str:
     """Return the table of the README."""
     rows = [_format_readme_row(row) for row in collect_comparisons(results) if row.is_in_readme]
     commits = sorted({results[name]["environment"]["commit"] for name in ("digests", "exchange", "beside_cassandra")})
-    source = f"Measured side by side at commit {' and '.join(commits)}."
+    source = f"Each row was measured side by side, at commit {' or '.join(commits)}."
     return "\n".join([f"| | gossiper | {CASSANDRA.title} |", "| --- | ---: | ---: |", *rows, "", source])
 
 
