@@ -22,6 +22,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import weakref
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -177,9 +178,13 @@ def isolate_state_directory() -> Iterator[None]:
 def reset_logging() -> Iterator[None]:
     """Undo what a command that ran in this process has configured, so that no test depends on the tests before it.
 
-    Its handlers write to the test's closed stderr, and its levels decide which records ``caplog`` captures.
+    Its handlers write to the test's closed stderr, and its levels decide which records ``caplog`` captures. Also
+    disarm the warning of a replicator with unsent rows, which the garbage collector would log during a later test.
     """
     yield
+    for finalizer, info in list(vars(weakref.finalize)["_registry"].items()):
+        if getattr(info.func, "__module__", "") == "antientropy.replicator.api":
+            finalizer.detach()
     for handler in logging.root.handlers[:]:
         if type(handler) in {logging.StreamHandler, _QueuedHandler}:
             logging.root.removeHandler(handler)
