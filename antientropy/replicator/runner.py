@@ -131,7 +131,7 @@ class Runner:
         if member.info().gossip_active:
             await (handover := Handover(self._keyspace, self._shared, self.sender)).run()
             self._handed_over_offset = handover.offset
-        elif (view := member.member(member.endpoint)) and has_stopped(view) and stores.list_peers():
+        elif (view := member.member(member.endpoint)) and has_stopped(view) and stores.has_company():
             message = "keyspace %s: no handover follows a drain or a leave, so rows may be lost if they are not durable"
             logger.warning(message, self._keyspace)
 

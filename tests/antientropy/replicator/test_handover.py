@@ -232,6 +232,53 @@ def test_next_store_is_asked_if_one_rejects_the_rows(caplog: pytest.LogCaptureFi
         assert (sum(store.rows == old.rows for store in others), WARNING in caplog.text) == (1, False)
 
 
+@pytest.mark.parametrize("workers", [1, 2])
+def test_last_store_gets_a_second_chance_if_its_database_fails_for_a_moment(workers: int) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, new = await start(cluster, 2, workers=workers)
+        old.rows, new.merge = ROWS | UNPUSHED, fail
+        asyncio.get_running_loop().call_later(0.8, setattr, new, "merge", new.store_rows)
+        await time_stop(cluster, *old.replicators)
+        assert new.rows == old.rows
+
+
+def test_store_that_keeps_rejecting_delays_the_stop_only_briefly(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, new = await start(cluster, 2)
+        old.rows, new.merge = ROWS | UNPUSHED, fail
+        assert await time_stop(cluster, old.member) < 3
+        assert f"{new.member.endpoint} reports" in caplog.text
+
+
+def test_worker_that_hands_over_to_its_own_store_still_delivers_its_pushes() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, other = await start(cluster, 2, workers=2)
+        other.merge_seconds = 0.6
+        for number in range(3):  # Each of these rows fills a call.
+            old.put(f"large{number}", value="v" * 300_000)
+        await cluster.stop(old.member)
+        assert (other.rows == old.rows, count_scans([old, other])) == (True, 0)
+
+
+def test_successor_that_leaves_before_it_confirms_a_late_push_has_not_taken_over(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, new = await start(cluster, 2)
+        old.scan_seconds, new.merge_seconds = 1, 100
+        stop = asyncio.create_task(cluster.stop(old.member))
+        await cluster.wait_until(lambda: bool(old.scanned_at))
+        old.put("late")
+        await asyncio.sleep(2)
+        await new.member.leave()
+        await stop
+        assert WARNING in caplog.text
+
+
 def test_last_store_does_not_wait_and_warns_only_if_it_had_peers(caplog: pytest.LogCaptureFixture) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -324,7 +371,6 @@ async def start_workers(cluster: MemoryCluster, names: str) -> list[AsyncGossipe
     [
         pytest.param("ab", UnreachableError("", "refused", may_have_run=False), 1, id="ended"),
         pytest.param("abc", UnreachableError("", "lost", may_have_run=True), 2, id="silent, but not the last"),
-        pytest.param("abb", TakeOverReply("rejected"), 1, id="worker of a store that has failed"),
     ],
 )
 def test_hopeless_request_is_not_repeated(
@@ -337,6 +383,18 @@ def test_hopeless_request_is_not_repeated(
         old, *_ = await start_workers(cluster, names)
         await cluster.stop(old)
         assert len(asked) == len(set(asked)) == count
+
+
+def test_store_that_has_failed_gets_one_more_attempt_however_many_workers_it_has(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    asked = script_successors(monkeypatch, *[TakeOverReply("rejected")] * 9)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, *_ = await start_workers(cluster, "abbb")
+        await cluster.stop(old)
+        assert asked == [asked[0]] * 2
 
 
 def test_stores_that_stop_together_ask_different_successors(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -421,10 +479,13 @@ def test_interrupted_stop_ends_the_handover_and_is_announced(caplog: pytest.LogC
         assert (view and view.status, "interrupted" in caplog.text) == ("shutdown", True)
 
 
-def test_stop_after_a_leave_warns(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("is_last", [False, True])
+def test_stop_after_a_leave_warns(is_last: bool, caplog: pytest.LogCaptureFixture) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        old, _ = await start(cluster, 2)
+        old, other = await start(cluster, 2)
+        if is_last:
+            await cluster.stop(other.member)
         await old.member.leave()
         await cluster.stop(old.member)
         assert "no handover" in caplog.text
