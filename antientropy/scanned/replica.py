@@ -26,15 +26,21 @@ from peerkit.tasks import WorkerPool
 
 
 class ScannedReplica(BaseReplica):
-    """A replica that has rows and an index only from :meth:`prepare` to :meth:`release`."""
+    """A replica that has rows and an index only from :meth:`prepare` to :meth:`release`.
+
+    Args:
+        application: The functions of the application's store.
+        needs_all: Whether :meth:`check` fails for a single merged row that is missing. If False, rows may expire.
+    """
 
     takes_turns = rejects_conflicts = True
     window_rows_max = WINDOW_ROWS
     tokens_per_pushed_chunk = CHUNK_TOKENS_PUSHED_TO_APPLICATION
     store: ScannedStore
 
-    def __init__(self, application: StoreAdapter) -> None:
+    def __init__(self, application: StoreAdapter, *, needs_all: bool = True) -> None:
         self.application: Final = application
+        self._needs_all = needs_all
         # Nothing is purged and each scan starts at epoch 0, so no metadata needs to outlive the process.
         super().__init__(ScannedStore(application, self._record_changes), MemoryRowStore())
         self._worker = WorkerPool(1, "antientropy index")  # A worker process can exit during a scan.
@@ -64,10 +70,10 @@ class ScannedReplica(BaseReplica):
                 spool.close()
                 raise
 
-    async def check(self, lease: Lease, count_rows: Callable[[int], None], *, needs_all: bool) -> None:
+    async def check(self, lease: Lease, count_rows: Callable[[int], None]) -> None:
         """Raise ``StoreError`` unless the application's store shows that its ``merge`` has worked."""
         async with lease:
-            await self.store.check_merged_rows(count_rows, needs_all=needs_all)
+            await self.store.check_merged_rows(count_rows, needs_all=self._needs_all)
 
     async def drop(self, token_range: TokenRange, check_turn: Callable[[], None]) -> int:
         """Pass the scanned rows of a range to the application's ``drop``, if it has one, and return their number."""

@@ -8,8 +8,8 @@ A repair works on the copy, as Cassandra validates a snapshot. These rules hold:
    rejected, because a tie-break would spread a damaged value half of the time.
 4. A later scan must show one merged row unchanged, and none older or damaged. A ``merge`` that does not commit, or a
    trigger that changes versions, would otherwise go unnoticed. The other rows may have expired. Nothing is left to
-   check if later writes have replaced all of them, as happens to a few busy keys. Under a placement, no row may be
-   missing, because its sender drops it next.
+   check if later writes have replaced all of them, as happens to a few busy keys. Only a replicator accepts that
+   some rows are missing. A repair service promises complete replicas, and the sender of a stray row drops it next.
 5. ``merge`` gets the rows sorted by key, so that a call changes few pages of an index. Each call has a bounded size.
 6. After a call has failed, the rows are grouped by token instead, and halved until those that fail alone are found.
    Invalid rows often have adjacent keys, and a long run of failures would pass for an outage of the database.

@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callab
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, Protocol, cast, runtime_checkable
 
 import grpc
 import grpc.aio
@@ -134,6 +134,7 @@ class PeerConnection(Protocol):
         ...
 
 
+@runtime_checkable
 class PeerTransport(Protocol):
     """A factory for connections to peers."""
 
