@@ -300,6 +300,24 @@ def test_host_filter_need_not_name_an_owner_of_the_stray_rows() -> None:
         assert ((await a.repair(peers=[ENDPOINTS["b"]])).state, a.dropped) == (RepairState.COMPLETED, [])
 
 
+@pytest.mark.parametrize("options", [{"peers": ["nosuch"]}, {"datacenters": ["nosuch"]}])
+def test_node_that_leaves_rejects_an_unknown_host_or_data_center(options: dict[str, Any]) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, _ = await start(cluster, 2, "a")
+        set_ring(nodes, "b")
+        with pytest.raises(RepairError, match="nosuch"):
+            await a.repair(**options)
+
+
+def test_empty_node_that_the_placement_does_not_name_reports_its_endpoint() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, _ = await start(cluster, 2, "b")
+        result = await a.repair()
+        assert (result.selected_ratio, a.member.endpoint in result.message) == (0, True)
+
+
 def test_primary_repair_does_not_take_the_other_owned_partitions_for_stray_ones() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:

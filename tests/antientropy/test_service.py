@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -83,6 +84,31 @@ async def test_row_stores_hand_off_but_keep_their_rows(endpoints: tuple[str, str
     assert set(stores[0].scan()) == set(stores[1].scan()) == set(rows)
 
 
+@pytest.mark.parametrize("is_owner", [False, True])
+async def test_bulk_copy_moves_rows_only_to_an_owner(endpoints: tuple[str, str], is_owner: bool) -> None:
+    a, b = endpoints
+    stores, owners = (MemoryRowStore(), MemoryRowStore()), [b, a] if is_owner else [b]
+    stores[1].apply([row := Row(b"city", 1, b"Paris")])
+    async with (
+        RepairService({"kv": stores[0]}, placement=lambda _: owners, listen=a) as service,
+        RepairService({"kv": stores[1]}, placement=lambda _: owners, listen=b),
+    ):
+        with nullcontext() if is_owner else pytest.raises(RepairError, match="share"):
+            await service.copy("kv", b, [MemoryRowStore.partition_of(row.key)])
+    assert (stores[0].get(row.key) == row) == is_owner
+
+
+async def test_repair_of_a_fixed_membership_does_not_complete_if_merge_omits_a_row(endpoints: tuple[str, str]) -> None:
+    a, b = endpoints
+    rows, merged = [(f"key{number}", 1, "v") for number in range(20)], list[Any]()
+    careless = ApplicationStore(merged.copy, lambda new: merged.extend(row for row in new if row != rows[0]))
+    async with (
+        RepairService({"kv": ApplicationStore(rows.copy, print)}, FixedMembership(a, [b]), listen=a) as service,
+        RepairService({"kv": careless}, FixedMembership(b, [a]), listen=b),
+    ):
+        assert (await service.run("kv")).state is RepairState.PARTIAL
+
+
 async def test_node_that_reaches_itself_under_another_name_drops_nothing(endpoints: tuple[str, str]) -> None:
     endpoint, dropped = endpoints[0], list[Any]()
     store = ApplicationStore(lambda: [("city", 1, "Paris")], print, drop=dropped.extend)
@@ -156,6 +182,7 @@ def place(_: int) -> list[str]:
         (TypeError, "gossiper", {"gossiper": "toy"}),
         (TypeError, "listen", {"listen": 7100}),
         (TypeError, "clock", {"clock": 5}),
+        (TypeError, "transport", {"transport": 5}),
         (TypeError, "merge", {"stores": {"kv": ApplicationStore(list, merge_async)}, "gossiper": Gossiper("toy")}),
         (ConfigError, "keyspace", {"stores": {"": MemoryRowStore()}}),
         (ConfigError, "either membership", {"membership": None}),
