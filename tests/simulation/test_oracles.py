@@ -140,7 +140,8 @@ def test_exception_that_is_only_logged_is_detected(monkeypatch: pytest.MonkeyPat
     assert_detected("internal_error", seeds=SEEDS[:3], store=True, seconds=STORE_SECONDS)
 
 
-#: Two nodes that have taken the place of the member "dead" before either knew of the other.
+DEAD = Member(host_id="dead", endpoint="h:1", replication_factor=2, joined=1, generation=1)
+#: Two nodes that have taken the place of that member before either knew of the other.
 EARLIER = Member(
     host_id="earlier", endpoint="h:4", placement_key="dead", replication_factor=2, joined=12, generation=12
 ).with_states({0: PartitionState.ENROLLING})
@@ -152,6 +153,7 @@ def record_removal(member: Member, remover: Member) -> tuple[Oracle, list[str]]:
     violations: list[Violation] = []
     oracle = Oracle([], 2, violations.append, lambda _line: None, Counter())
     oracle.removable.add("dead")
+    oracle.record_roster(oracle.add_disk("dead", "dead"), Roster().with_member(DEAD))
     oracle.record_roster(oracle.add_disk("removed", member.host_id), Roster().with_member(member))
     roster = Roster(removed={member.host_id: member.last_generation}).with_member(remover)
     oracle.record_roster(oracle.add_disk("remover", remover.host_id), roster)
@@ -175,6 +177,7 @@ def test_earlier_of_two_successors_may_be_removed_before_it_completes_a_partitio
         pytest.param(replace(EARLIER, generation=14), LATER, id="has run since"),
         pytest.param(replace(EARLIER, placement_key=""), LATER, id="no successor"),
         pytest.param(EARLIER, replace(LATER, placement_key="other"), id="only successor"),
+        pytest.param(EARLIER, replace(LATER, endpoint="h:5"), id="neither at the predecessor's address"),
         pytest.param(EARLIER, replace(LATER, endpoint=EARLIER.endpoint), id="displaced at its own address"),
         pytest.param(
             replace(EARLIER, placement_key="other"), replace(LATER, placement_key="other"), id="no operator's request"

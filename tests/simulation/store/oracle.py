@@ -230,12 +230,13 @@ class Oracle:
             self._loss_count = 0
 
     def _is_surplus_successor(self, member: Member, roster: Roster) -> bool:
-        """Return True if ``member`` has completed nothing, and a later node elsewhere has the same predecessor."""
+        """Return True if the exception of ``member_forgotten`` applies to ``member``."""
         if member.placement_key not in self.removable or member.sources:
             return False
+        addresses = {disk.member.endpoint for disk in self._disks if disk.member and disk.host_id == member.position}
         return any(
             rival.placement_key == member.placement_key
-            and rival.endpoint != member.endpoint
+            and (rival.endpoint in addresses) != (member.endpoint in addresses)
             and rival.joined > member.last_generation
             for rival in roster.members.values()
         )
