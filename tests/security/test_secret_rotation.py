@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import pytest
+from effort import scale_for_soak
 
 from gossiper import Gossiper, JoinError
 from gossiper_tools.kvstore import KeyValueClient
@@ -43,7 +44,7 @@ class Load:
 
     def run(self) -> None:
         for number in range(WRITES_MAX):
-            if self.stop_event.wait(0.05):
+            if self.stop_event.wait(0.05 / scale_for_soak(1, factor=10)):
                 return
             key, value = b"key %d" % number, b"value %d" % number
             with self._lock:

@@ -198,9 +198,10 @@ class Writers:
         wait_until(has_converged)
 
 
-@pytest.mark.parametrize("kind", ["dict", "sqlite"])
+@pytest.mark.parametrize("kind", ["dict", "sqlite", pytest.param("redis", marks=pytest.mark.soak)])
 def test_pushes_and_automatic_repairs_deliver_every_write(host: Host, tmp_path: Path, kind: str) -> None:
-    is_shared, locations = kind != "dict", [f"{tmp_path}/{number}" for number in range(3)]
+    prefix, is_shared = host.start_redis() if kind == "redis" else tmp_path, kind != "dict"
+    locations = [f"{prefix}/{number}" for number in range(3)]
     databases = list(map(own_stores.STORES[kind], locations))
     flags = ["automatic", "shared"] if is_shared else ["automatic"]
     nodes, _ = host.start_workers(kind, locations * (2 if is_shared else 1), *flags)

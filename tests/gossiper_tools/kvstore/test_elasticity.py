@@ -13,6 +13,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 import pytest
+from effort import scale_for_soak
 from polling import wait_until
 
 from gossiper_tools.kvstore import Consistency, KeyValueClient, KvStoreError, Mutation
@@ -31,8 +32,8 @@ COLD_ROWS: Final = {b"cold %d" % number: b"%d" % number for number in range(1_00
 #: The number of requests that must succeed after each change of the cluster.
 REQUESTS_PER_STEP: Final = 200
 REQUESTS_PER_CLIENT_MAX: Final = 100_000
-#: The pause between the requests of a client. With a shorter one, the load takes the CPU time that the handoff needs.
-PAUSE_SECONDS: Final = 0.04
+#: The pause between the requests of a client. A shorter one finds more races, but takes more CPU time.
+PAUSE_SECONDS: Final = 0.04 / scale_for_soak(1)
 
 
 @dataclass
