@@ -29,7 +29,7 @@ class MerkleTree(Generic[Key]):  # noqa: PLW1641 - a mutable tree must not be ha
     """A Merkle tree (Merkle, CRYPTO 1987) that finds where two sets of keys and values differ.
 
     ``tree[key] = value`` and ``del tree[key]`` update one path, and ``==`` compares the roots. The tree stores no
-    values, and is not thread-safe.
+    values, takes about 200 bytes per key, and is not thread-safe.
 
     Args:
         pairs: A mapping, or (key, value) pairs in any order. A str is equivalent to its UTF-8 bytes.
