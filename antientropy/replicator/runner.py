@@ -125,6 +125,7 @@ class Runner:
             was_ready=self._filler.closed.is_set(),
             has_pushed=self.sender.get_offset() > 0,
             was_asked=self._successor.was_asked,
+            has_seen_crash=self._shared.has_seen_crash,
             has_filled_peer=bool(stores.list_filled_peers()),
         ):
             return

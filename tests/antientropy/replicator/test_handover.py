@@ -89,6 +89,18 @@ def test_slow_copy_ends_at_the_deadline_and_causes_a_repair(
         assert second.rows == third.rows
 
 
+def test_warning_blames_the_deadline_if_the_only_successor_is_still_copying(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, crashed, _ = await start(cluster, 3)
+        await cluster.kill(crashed.member)  # A write may have been missed, so the stop takes the longer limit.
+        await asyncio.sleep(10)
+        caplog.clear()
+        old.scan_seconds = 100
+        await cluster.stop(old.member)
+        assert "shutdown_grace_seconds" in caplog.text
+
+
 def test_stores_that_stop_together_hand_over_to_the_one_that_stays() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -204,6 +216,24 @@ def test_store_that_was_never_ready_hands_over_only_if_it_has_pushed(has_pushed:
         await wrong.member.stop()
         await asyncio.gather(start_task, asyncio.sleep(10), return_exceptions=True)
         assert ("unpushed" in source.rows) == has_pushed
+
+
+def test_store_that_was_never_ready_hands_over_a_delivered_row_whose_writer_has_crashed() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        writer, other = await start(cluster, 2)
+        new = SlowStore({}, HOUR)
+        new.scan_seconds, other.merge = 15, fail
+        await cluster.start_node(setup=new.attach, wait=False)
+        await cluster.wait_until(lambda: bool(new.scanned_at))
+        await writer.replicator.deliver([("delivered", 1, "v")])
+        endpoint = writer.member.endpoint
+        await cluster.kill(writer.member)
+        await cluster.wait_until(lambda: not new.member.is_alive(endpoint))
+        new.scan_seconds, other.merge = 0, other.store_rows
+        assert not new.is_ready()
+        await cluster.stop(new.member)
+        assert "delivered" in other.rows
 
 
 def test_failed_scan_is_tried_only_once(caplog: pytest.LogCaptureFixture) -> None:

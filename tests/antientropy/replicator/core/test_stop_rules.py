@@ -29,10 +29,19 @@ def test_wait(grace_seconds: float, risk: dict[str, bool], seconds: float) -> No
 
 
 @pytest.mark.parametrize(
-    "change", [{}, {"was_ready": True}, {"has_pushed": True}, {"was_asked": True}, {"has_filled_peer": False}]
+    "change",
+    [
+        {},
+        {"was_ready": True},
+        {"has_pushed": True},
+        {"was_asked": True},
+        {"has_seen_crash": True},
+        {"has_filled_peer": False},
+    ],
 )
 def test_only_an_unused_store_beside_a_filled_one_hands_nothing_over(change: dict[str, bool]) -> None:
-    unused = {"was_ready": False, "has_pushed": False, "was_asked": False, "has_filled_peer": True}
+    unused = dict.fromkeys(["was_ready", "has_pushed", "was_asked", "has_seen_crash"], False)
+    unused["has_filled_peer"] = True
     assert must_hand_over(**unused | change) == bool(change)
 
 
