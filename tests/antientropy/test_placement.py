@@ -314,8 +314,9 @@ def test_empty_node_that_the_placement_does_not_name_reports_its_endpoint() -> N
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, _ = await start(cluster, 2, "b")
-        result = await a.repair()
+        start_update, *_, result = [update async for update in a.service.repair("kv")]
         assert (result.selected_ratio, a.member.endpoint in result.message) == (0, True)
+        assert "stray rows" in start_update.message
 
 
 def test_primary_repair_does_not_take_the_other_owned_partitions_for_stray_ones() -> None:
@@ -364,6 +365,23 @@ def test_partition_that_returns_during_the_handoff_is_kept() -> None:
         a.hooks["drop"] = lambda _: set_ring(nodes, "a")
         result = await a.repair()
         assert (result.state, len(result.handed_off)) == (RepairState.PARTIAL, 1)
+
+
+def test_rows_are_no_longer_dropped_once_their_owner_is_down() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, b = await start(cluster, 2, "a")
+        set_ring(nodes, "b")
+
+        async def kill_owner(_: Rows) -> None:
+            del a.hooks["drop"]
+            await cluster.kill(b.member)
+            await cluster.wait_until(lambda: not a.member.is_alive(ENDPOINTS["b"]))
+
+        a.hooks["drop"] = kill_owner
+        result = await a.repair()
+        assert (result.state, len(result.handed_off)) == (RepairState.PARTIAL, 1)
+        assert len(a.rows) == len(KEYS) - len(a.dropped) > len(KEYS) / 2
 
 
 def list_counts(note: str) -> list[int]:

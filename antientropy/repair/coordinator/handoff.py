@@ -3,7 +3,8 @@
 A row that is dropped too soon is lost for good. These rules hold:
 
 1. A partition is *handed off* if this repair has found its scanned rows on all of its owners, without any fault. An
-   owner that has failed since does not count, because it has not checked that its ``merge`` kept the rows.
+   owner that has failed since does not count, because it has not checked that its ``merge`` kept the rows. Neither
+   does one that is down by the time of the drop, because its rows may have ended with it.
 2. ``drop`` gets only the scanned rows of those partitions, with their scanned versions. A later write must stay.
 3. ``drop`` is called only while the repair has this node's turn. If the ring flips back, another repair would otherwise
    find the rows here while they vanish, and drop the last other copies.
@@ -68,10 +69,7 @@ class Handoff:
             selection = next((part for part in safe if _is_within(partition, [part.token_range])), None)
             if selection is None:
                 continue
-            # A long handoff must not drop a partition that has returned to this node meanwhile.
-            if reason := context.membership.describe_change(
-                context.keyspace, replace(selection, token_range=token_range)
-            ):
+            if reason := self._describe_change(replace(selection, token_range=token_range)):
                 faults[token_range] = reason
                 continue
             self.handed_off.append(partition)
@@ -80,6 +78,13 @@ class Handoff:
             except StoreError as error:
                 return faults | {token_range: f"{context.local_endpoint} could not drop its rows: {error}"}
         return faults
+
+    def _describe_change(self, selection: SelectedRange) -> str:
+        """Return the reason if, during a long handoff, an owner has gone down or the owners have changed."""
+        membership = self._context.membership
+        if down := [owner for owner in selection.replicas if not membership.is_alive(owner)]:
+            return f"{down[0]} has gone down, so the rows stay on this node; start it and run the repair again"
+        return membership.describe_change(self._context.keyspace, selection)
 
     def describe(self) -> list[str]:
         """Return a note on the stray rows, if there were any."""
