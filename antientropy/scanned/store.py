@@ -172,7 +172,7 @@ class ScannedStore:
         """Omit the rows that have been merged so far from the next check."""
         self._unchecked, self._has_failed_check = [], False
 
-    async def check_merged_rows(self, count_rows: Callable[[int], None], *, needs_all: bool = False) -> None:
+    async def check_merged_rows(self, count_rows: Callable[[int], None], *, needs_all: bool) -> None:
         """Scan again if rows were merged, and raise ``StoreError`` unless that shows that ``merge`` works."""
         if not self._unchecked:
             return

@@ -5,8 +5,8 @@ These rules hold:
 1. A routine stop waits for a few seconds. Docker kills after ten, and the peers take that for a crash.
 2. It waits longer while rows are known to be at risk. A longer grace period raises both limits.
 3. A store that has never been in use hands nothing over while a filled store runs. It may be a wrong database that an
-   operator is stopping, and its rows would spread to all stores. After a crash of another member, it hands over all the
-   same, because it may have the last copy of rows that it has confirmed to that member.
+   operator is stopping, and its rows would spread to all stores. After a crash of another store, it hands over all the
+   same, because it may have the last copy of rows that it has confirmed to that store.
 """
 
 from __future__ import annotations

@@ -236,6 +236,21 @@ def test_store_that_was_never_ready_hands_over_a_delivered_row_whose_writer_has_
         assert "delivered" in other.rows
 
 
+def test_wrong_database_is_not_handed_over_because_one_of_its_own_workers_has_crashed() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (source,) = await start(cluster, 1)
+        wrong = SlowStore(UNPUSHED, HOUR, name="wrong")
+        wrong.scan_seconds = 15
+        first, second = [await cluster.start_node(setup=wrong.attach, wait=False) for _ in range(2)]
+        await cluster.wait_until(lambda: first.is_alive(second.endpoint))
+        await cluster.kill(second)
+        await cluster.wait_until(lambda: not first.is_alive(second.endpoint))
+        wrong.scan_seconds = 0
+        await cluster.stop(first)
+        assert source.rows == ROWS
+
+
 def test_failed_scan_is_tried_only_once(caplog: pytest.LogCaptureFixture) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -273,12 +288,15 @@ def test_last_store_gets_a_second_chance_if_its_database_fails_for_a_moment(work
         assert new.rows == old.rows
 
 
-def test_store_that_keeps_rejecting_delays_the_stop_only_briefly(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(("scan_seconds", "seconds"), [(0, 3), (2.5, 7)])
+def test_store_that_keeps_rejecting_is_named_and_delays_the_stop_only_briefly(
+    scan_seconds: float, seconds: int, caplog: pytest.LogCaptureFixture
+) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         old, new = await start(cluster, 2)
-        old.rows, new.merge = ROWS | UNPUSHED, fail
-        assert await time_stop(cluster, old.member) < 3
+        old.rows, old.scan_seconds, new.merge = ROWS | UNPUSHED, scan_seconds, fail
+        assert await time_stop(cluster, old.member) < seconds
         assert f"{new.member.endpoint} reports" in caplog.text
 
 
@@ -509,16 +527,18 @@ def test_interrupted_stop_ends_the_handover_and_is_announced(caplog: pytest.LogC
         assert (view and view.status, "interrupted" in caplog.text) == ("shutdown", True)
 
 
-@pytest.mark.parametrize("is_last", [False, True])
-def test_stop_after_a_leave_warns(is_last: bool, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(("count", "is_last"), [(2, False), (2, True), (1, False)])
+def test_stop_after_a_leave_warns_if_there_were_peers(
+    count: int, is_last: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        old, other = await start(cluster, 2)
+        old, *others = await start(cluster, count)
         if is_last:
-            await cluster.stop(other.member)
+            await cluster.stop(others[0].member)
         await old.member.leave()
         await cluster.stop(old.member)
-        assert "no handover" in caplog.text
+        assert ("no handover" in caplog.text) == bool(others)
 
 
 @pytest.mark.parametrize("count", [3, 6])

@@ -44,7 +44,7 @@ class Table:
         return await self.copy.merge(rows, self.skipped)
 
     async def check(self) -> None:
-        await self.copy.check_merged_rows(lambda _: None)
+        await self.copy.check_merged_rows(lambda _: None, needs_all=False)
 
 
 @pytest.fixture
