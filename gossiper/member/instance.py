@@ -81,6 +81,7 @@ class Instance:
             self._application_loop = asyncio.get_running_loop()
             if runner.watchdog is not None:
                 runner.watchdog.monitor_loop(self._application_loop, max(1.0, runner.config.acceptable_pause_seconds))
+        self._register_exit_handler()  # A blocking start() that is interrupted returns before the stop has finished.
         try:
             await self._loop.run(runner.start)
             await self.attachments.start()
@@ -89,6 +90,9 @@ class Instance:
             with suppress(DeliveryError):  # It is logged too, and must not hide the cause.
                 await self.stop()
             raise
+        self._register_exit_handler()  # The last handler runs first, and the attachments may have registered their own.
+
+    def _register_exit_handler(self) -> None:
         if self._loop.own_thread:
             atexit.register(self._stop_at_exit, os.getpid())
 

@@ -211,6 +211,38 @@ def test_late_request_does_not_restart_a_member_at_exit() -> None:
     assert "NotRunningError" in result.stderr
 
 
+INTERRUPTED_START = """
+import asyncio, contextlib, signal, threading, gossiper
+
+@contextlib.asynccontextmanager
+async def clean_up_slowly(member):
+    try:
+        yield
+    finally:
+        await asyncio.sleep(0.5)
+        print("cleaned up")
+
+@contextlib.asynccontextmanager
+async def interrupt(member):
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    yield await asyncio.Event().wait()
+
+signal.signal(signal.SIGTERM, signal.default_int_handler)
+g = gossiper.Gossiper("a", listen="127.0.0.1:0")
+g.attach(clean_up_slowly)
+g.attach(interrupt)
+with contextlib.suppress(KeyboardInterrupt), g:
+    pass
+"""
+
+
+@pytest.mark.slow
+def test_exit_waits_for_the_stop_that_follows_an_interrupted_start() -> None:
+    command = [sys.executable, "-c", INTERRUPTED_START]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    assert (result.stdout, result.stderr) == ("cleaned up\n", "")
+
+
 @cluster_of(0)
 async def test_member_on_standby_uses_maps_but_takes_no_work(cluster: Members) -> None:
     maps, leaders = [], []
