@@ -16,14 +16,14 @@ from functools import partial
 from typing import Any, Final
 
 from antientropy.gossip import wait_for_join
-from antientropy.replicator.calls import PushReceiver, build_handler_name
+from antientropy.replicator.calls import SURVEY_SECONDS, PushReceiver, build_handler_name, describe_members
 from antientropy.replicator.copying import Copier
 from antientropy.replicator.core.handover import must_hand_over
 from antientropy.replicator.core.outbox import Entry
 from antientropy.replicator.filling import Filler
 from antientropy.replicator.handover import FLUSH_SECONDS, Handover, Successor
 from antientropy.replicator.pushes import PushSender, RowQueue
-from antientropy.replicator.replicas import Stores, has_stopped
+from antientropy.replicator.replicas import Stores, has_stopped, is_up
 from antientropy.replicator.service import ReplicatorService
 from antientropy.replicator.status import SharedStatus
 from antientropy.replicator.triggers import RepairTriggers
@@ -121,11 +121,12 @@ class Runner:
         self._successor.close()
         for task in self._repair_tasks:
             task.cancel()
+        was_ready = self._filler.closed.is_set()
         if not (self._hands_over and member.has_joined) or not must_hand_over(
-            was_ready=self._filler.closed.is_set(),
+            was_ready=was_ready,
+            may_have_last_copy=not was_ready and self._receiver.has_confirmed and await self._suspect_crash(stores),
             has_pushed=self.sender.get_offset() > 0,
             was_asked=self._successor.was_asked,
-            has_seen_crash=self._shared.has_seen_crash,
             has_filled_peer=bool(stores.list_filled_peers()),
         ):
             return
@@ -135,6 +136,12 @@ class Runner:
         elif (view := member.member(member.endpoint)) and has_stopped(view) and stores.has_company():
             message = "keyspace %s: no handover follows a drain or a leave, so rows may be lost if they are not durable"
             logger.warning(message, self._keyspace)
+
+    async def _suspect_crash(self, stores: Stores) -> bool:
+        """Return True if another store has crashed, or does not reply. Gossip takes seconds to show a crash."""
+        running = stores.list_others(is_up).values()
+        surveys = (describe_members(self._member, self._keyspace, views, SURVEY_SECONDS) for views in running)
+        return not all(await asyncio.gather(*surveys)) or self._shared.has_seen_crash
 
     async def stop(self) -> None:
         """Hand over all keyspaces of the member unless that has been done, and end the tasks of this one."""

@@ -32,7 +32,7 @@ others. A partition exempts all stores after two minutes, or immediately if a wo
 - *no handover*: The store has ``hand_over=False``.
 - *never in use*: The worker was never ready, has pushed nothing, and was not left alone with the rows of an earlier
   stop, and gossip shows it a filled store that is up. It may have a wrong database. Such a worker does hand over
-  once it has noticed a crash, which only ``test_handover.py`` checks.
+  if the writer of a push may have crashed, which only ``test_handover.py`` checks.
 - *unreadable*: Its own ``scan`` fails, so nobody can copy it.
 - *no successor*: No other worker runs throughout the stop, is reachable, and has a working store that accepts the rows.
   One that gossip has not shown yet does not count, because a stop never waits for a store to appear.

@@ -5,8 +5,8 @@ These rules hold:
 1. A routine stop waits for a few seconds. Docker kills after ten, and the peers take that for a crash.
 2. It waits longer while rows are known to be at risk. A longer grace period raises both limits.
 3. A store that has never been in use hands nothing over while a filled store runs. It may be a wrong database that an
-   operator is stopping, and its rows would spread to all stores. After a crash of another store, it hands over all the
-   same, because it may have the last copy of rows that it has confirmed to that store.
+   operator is stopping, and its rows would spread to all stores. The exception is a store that has confirmed a push,
+   if another store may have crashed. It may then have the last copy of rows for which ``deliver`` has returned.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def compute_wait_seconds(
 
 
 def must_hand_over(
-    *, was_ready: bool, has_pushed: bool, was_asked: bool, has_seen_crash: bool, has_filled_peer: bool
+    *, was_ready: bool, has_pushed: bool, was_asked: bool, may_have_last_copy: bool, has_filled_peer: bool
 ) -> bool:
     """Return False if rule 3 applies. ``was_asked`` is whether another member has asked this one to take over."""
-    return was_ready or has_pushed or was_asked or has_seen_crash or not has_filled_peer
+    return was_ready or has_pushed or was_asked or may_have_last_copy or not has_filled_peer

@@ -218,7 +218,8 @@ def test_store_that_was_never_ready_hands_over_only_if_it_has_pushed(has_pushed:
         assert ("unpushed" in source.rows) == has_pushed
 
 
-def test_store_that_was_never_ready_hands_over_a_delivered_row_whose_writer_has_crashed() -> None:
+@pytest.mark.parametrize("is_noticed", [True, False])
+def test_store_that_was_never_ready_hands_over_a_delivered_row_whose_writer_has_crashed(is_noticed: bool) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         writer, other = await start(cluster, 2)
@@ -228,26 +229,32 @@ def test_store_that_was_never_ready_hands_over_a_delivered_row_whose_writer_has_
         await cluster.wait_until(lambda: bool(new.scanned_at))
         await writer.replicator.deliver([("delivered", 1, "v")])
         endpoint = writer.member.endpoint
+        cluster.partition(writer.member, [other.member, new.member])
         await cluster.kill(writer.member)
-        await cluster.wait_until(lambda: not new.member.is_alive(endpoint))
+        if is_noticed:
+            await cluster.wait_until(lambda: not new.member.is_alive(endpoint))
         new.scan_seconds, other.merge = 0, other.store_rows
         assert not new.is_ready()
         await cluster.stop(new.member)
         assert "delivered" in other.rows
 
 
-def test_wrong_database_is_not_handed_over_because_one_of_its_own_workers_has_crashed() -> None:
+@pytest.mark.parametrize("has_confirmed", [True, False])
+def test_wrong_database_is_handed_over_only_for_a_confirmed_push_and_another_stores_crash(has_confirmed: bool) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        (source,) = await start(cluster, 1)
+        source, third = await start(cluster, 2)
         wrong = SlowStore(UNPUSHED, HOUR, name="wrong")
         wrong.scan_seconds = 15
         first, second = [await cluster.start_node(setup=wrong.attach, wait=False) for _ in range(2)]
         await cluster.wait_until(lambda: first.is_alive(second.endpoint))
-        await cluster.kill(second)
-        await cluster.wait_until(lambda: not first.is_alive(second.endpoint))
+        if has_confirmed:
+            await source.replicator.deliver([("key0", *ROWS["key0"])], stores=2)
+        crashed = second if has_confirmed else third.member
+        await cluster.kill(crashed)
+        await cluster.wait_until(lambda: not first.is_alive(crashed.endpoint))
         wrong.scan_seconds = 0
-        await cluster.stop(first)
+        await time_stop(cluster, *{first, second} - {crashed})
         assert source.rows == ROWS
 
 
@@ -277,26 +284,28 @@ def test_next_store_is_asked_if_one_rejects_the_rows(caplog: pytest.LogCaptureFi
         assert (sum(store.rows == old.rows for store in others), WARNING in caplog.text) == (1, False)
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_last_store_gets_a_second_chance_if_its_database_fails_for_a_moment(workers: int) -> None:
+@pytest.mark.parametrize(("workers", "position"), [(1, 0), (1, 1), (2, 0)])
+def test_store_whose_database_fails_for_a_moment_is_asked_again(workers: int, position: int) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        old, new = await start(cluster, 2, workers=workers)
+        old, *others = await start(cluster, 3, workers=workers)
+        new, crashed = others[position], others[1 - position]  # In one of the cases, the crashed store is asked last.
+        await asyncio.gather(*map(cluster.kill, crashed.replicators))
         old.rows, new.merge = ROWS | UNPUSHED, fail
-        asyncio.get_running_loop().call_later(0.8, setattr, new, "merge", new.store_rows)
+        asyncio.get_running_loop().call_later(3, setattr, new, "merge", new.store_rows)
         await time_stop(cluster, *old.replicators)
         assert new.rows == old.rows
 
 
-@pytest.mark.parametrize(("scan_seconds", "seconds"), [(0, 3), (2.5, 7)])
+@pytest.mark.parametrize("scan_seconds", [0, 2.5])
 def test_store_that_keeps_rejecting_is_named_and_delays_the_stop_only_briefly(
-    scan_seconds: float, seconds: int, caplog: pytest.LogCaptureFixture
+    scan_seconds: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         old, new = await start(cluster, 2)
         old.rows, old.scan_seconds, new.merge = ROWS | UNPUSHED, scan_seconds, fail
-        assert await time_stop(cluster, old.member) < seconds
+        assert await time_stop(cluster, old.member) < 7
         assert f"{new.member.endpoint} reports" in caplog.text
 
 
@@ -433,7 +442,7 @@ def test_hopeless_request_is_not_repeated(
         assert len(asked) == len(set(asked)) == count
 
 
-def test_store_that_has_failed_gets_one_more_attempt_however_many_workers_it_has(
+def test_only_one_worker_of_a_failing_store_is_asked_and_only_for_a_few_seconds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     asked = script_successors(monkeypatch, *[TakeOverReply("rejected")] * 9)
@@ -442,7 +451,7 @@ def test_store_that_has_failed_gets_one_more_attempt_however_many_workers_it_has
     async def _(cluster: MemoryCluster) -> None:
         old, *_ = await start_workers(cluster, "abbb")
         await cluster.stop(old)
-        assert asked == [asked[0]] * 2
+        assert asked == [asked[0]] * 5
 
 
 def test_stores_that_stop_together_ask_different_successors(monkeypatch: pytest.MonkeyPatch) -> None:

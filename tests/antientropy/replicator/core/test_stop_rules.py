@@ -35,12 +35,12 @@ def test_wait(grace_seconds: float, risk: dict[str, bool], seconds: float) -> No
         {"was_ready": True},
         {"has_pushed": True},
         {"was_asked": True},
-        {"has_seen_crash": True},
+        {"may_have_last_copy": True},
         {"has_filled_peer": False},
     ],
 )
 def test_only_an_unused_store_beside_a_filled_one_hands_nothing_over(change: dict[str, bool]) -> None:
-    unused = dict.fromkeys(["was_ready", "has_pushed", "was_asked", "has_seen_crash"], False)
+    unused = dict.fromkeys(["was_ready", "has_pushed", "was_asked", "may_have_last_copy"], False)
     unused["has_filled_peer"] = True
     assert must_hand_over(**unused | change) == bool(change)
 
