@@ -68,7 +68,7 @@ class RunRecord(NamedTuple):
     ended_ms: int = 0
     """The time at which the outcome was recorded, or 0."""
     spent_count: int = 0
-    """The number of attempts of this period that have ended, except those that an orderly stop interrupted."""
+    """The number of attempts of this period that have ended and count toward its retries."""
     lost_count: int = 0
     """The number of attempts of this period that were lost."""
 

@@ -6,8 +6,8 @@ returned. These invariants hold:
 1. Only the leader starts a run, and only while its view is current. A job never overlaps with itself on one member.
 2. An attempt is recorded before it is executed, so a job that kills its process cannot start again immediately.
 3. A period gets no attempt after a success, after its last retry, or after ``LOST_ATTEMPTS_MAX`` crashes. An attempt
-   that an orderly stop interrupts does not count. The counts and the start of a delay are part of the record, so a
-   change of leader resets neither.
+   does not count if it is interrupted by an orderly stop, or before it is executed. The counts and the start of a delay
+   are part of the record, so a change of leader resets neither.
 4. The record of a run is published no later than the resignation of its leader.
 5. A run, its timeout and its guard end with the tenure.
 6. The recorded period lasts, and keeps its attempts, until a period of the leader's schedule is due (see ``_is_due``).
@@ -482,23 +482,25 @@ class Scheduler:
             job.failure_count, job.finished_token = 0, record.token
         elif outcome is not Outcome.INTERRUPTED:
             job.failure_count += 1
-        effects = self._record(job, record, outcome)
+        # A deployment must not use up the attempts, and a period must not be abandoned without a call. Any other loss
+        # of the role counts, because the job may cause it.
+        is_orderly_stop = self._is_stopping or self._core.local.status != Status.NORMAL
+        is_excused = is_orderly_stop or run.stage in (_Stage.SAVING, _Stage.ANNOUNCING)
+        effects = self._record(job, record, outcome, is_spent=not (outcome is Outcome.INTERRUPTED and is_excused))
         if job.failure_count >= FAILURES_MAX and self._leadership.pass_on(job.role):
             text = f"passing the role {job.role!r} on, because its job has failed {job.failure_count} times in a row"
             effects.append(Warn(f"pass {job.role}", text))
             job.failure_count = 0
         return effects
 
-    def _record(self, job: _Job, record: RunRecord, outcome: Outcome) -> list[JobEffect]:
+    def _record(self, job: _Job, record: RunRecord, outcome: Outcome, *, is_spent: bool = True) -> list[JobEffect]:
         """Record the end of an attempt, and abandon its period if that was the last one."""
         effects: list[JobEffect] = [Count("gossiper_job_runs_total", outcome.name.lower(), 1, "outcome")]
         # The shell logs an exception, and the end of a tenure is the normal end of a job without a schedule.
         if outcome in (Outcome.LOST, Outcome.TIMED_OUT) or (outcome is Outcome.INTERRUPTED and record.is_periodic):
             text = f"attempt {record.attempt} of the job {job.role!r} {_DESCRIPTIONS[outcome]}"
             effects.append(Warn(None, text))
-        # A deployment must not use up the attempts. Any other loss of the role counts, because the job may cause it.
-        is_orderly_stop = self._is_stopping or self._core.local.status != Status.NORMAL
-        if not (outcome is Outcome.INTERRUPTED and is_orderly_stop):
+        if is_spent:
             record = record._replace(spent_count=_increment(record.spent_count))
         if outcome is not Outcome.SUCCEEDED and _is_exhausted(record, job.schedule):
             outcome = Outcome.ABANDONED

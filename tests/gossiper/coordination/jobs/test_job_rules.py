@@ -490,6 +490,17 @@ def test_job_that_keeps_costing_its_member_the_role_is_not_repeated_for_ever() -
     assert node.record.outcome == Outcome.ABANDONED
 
 
+@pytest.mark.parametrize("seconds", [0.1, 0.5], ids=["saving", "announcing"])
+def test_attempt_that_loses_the_role_before_its_call_uses_up_no_retry(seconds: float) -> None:
+    node = Worker(2)
+    node.disk_seconds = 0.2
+    node.lead(IntervalSchedule(PERIOD_MS, retries=0)).run(0.1)
+    node.silent = {A, B}
+    node.run(seconds - 0.1)
+    node.learn_claim(A, Claim(node.token + 1, node.token + 1, 2))
+    assert (node.list_effects(StartRun), node.record.outcome) == ([], Outcome.INTERRUPTED)
+
+
 def test_exception_during_a_stop_uses_up_a_retry() -> None:
     node = Worker().start(IntervalSchedule(PERIOD_MS, retries=0))
     node.handle(JobsStopping())
