@@ -2,17 +2,23 @@
 
 Every message costs CPU time on a machine that all members share (see ``process.Cpu``). Late heartbeats can then cause
 probes, which make more heartbeats late. No member may be convicted before the longest timeout has passed without a
-reply from it, and the message rate must return to its idle level.
+reply from it, either to any member or to the probes of each voter. The message rate must return to its idle level.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
+from unittest.mock import patch
 
 from gossiper import EndpointDead, Event
+from gossiper.core.detection.investigator import Investigator
 from gossiper.core.detection.watches import WATCH_HEARTBEATS
+from gossiper.core.model.member import Member
+from gossiper.core.state.investigation import Investigation
 from tests.simulation.machine import Machine
 from tests.simulation.network import MESSAGE_CPU_SECONDS
 from tests.simulation.process import Cpu
@@ -36,14 +42,22 @@ _SETTLE_SECONDS: Final = 15.0
 #: so a shorter time would count all of those renewals or none.
 _RATE_SECONDS: Final = float(WATCH_HEARTBEATS)  # The gossip interval is one second.
 
+#: The seconds for which a member had probed another without a reply at its latest vote, by the endpoints of both.
+Votes = dict[tuple[str, str], float]
+
 
 async def run_overload_phases(world: World) -> None:
     """Run all phases on a world whose machines have been started."""
+    with _record_votes() as votes:
+        await _starve_and_recover(world, votes)
+
+
+async def _starve_and_recover(world: World, votes: Votes) -> None:
     rng, machines = world.create_rng("overload"), world.machines
     await asyncio.sleep(_SETTLE_SECONDS)
     silent_endpoints: set[str] = set()
     for machine in machines:
-        _forbid_convictions(world, machine, silent_endpoints)
+        _forbid_convictions(world, machine, silent_endpoints, votes)
     idle_rate = await _measure_rate(world, _RATE_SECONDS)
 
     cpu = Cpu(cores=2.0)
@@ -75,7 +89,7 @@ async def run_overload_phases(world: World) -> None:
     world.network.processes = {}
 
 
-def _forbid_convictions(world: World, machine: Machine, silent_endpoints: set[str]) -> None:
+def _forbid_convictions(world: World, machine: Machine, silent_endpoints: set[str], votes: Votes) -> None:
     """Check that a machine's member considers all members alive, and report early convictions from now on."""
     member = machine.member
     assert member is not None
@@ -85,9 +99,14 @@ def _forbid_convictions(world: World, machine: Machine, silent_endpoints: set[st
     def check(event: Event) -> None:
         if not isinstance(event, EndpointDead) or event.reason != "convicted":
             return
+        probed_seconds = min((votes.get((voter, event.endpoint), 0.0) for voter in event.observers), default=0.0)
         if _measure_silence(world, event.endpoint) >= _SILENCE_SECONDS_MAX:
             silent_endpoints.add(event.endpoint)
             world.counts["convictions after the longest timeout"] += 1
+        elif probed_seconds >= _SILENCE_SECONDS_MAX:
+            # Other members have had a reply, but each voter has waited for one as long as it would for a dead host.
+            silent_endpoints.add(event.endpoint)
+            world.counts["convictions after the longest timeout of each voter"] += 1
         elif event.endpoint not in silent_endpoints:  # A conviction may still be spreading when the member replies.
             detail = f"{member.endpoint} convicted {event.endpoint} with the votes of {event.observers}"
             world.report(Violation("healthy_member_convicted", detail))
@@ -100,6 +119,22 @@ def _measure_silence(world: World, endpoint: str) -> float:
     members = [machine.member for machine in world.machines if machine.endpoint != endpoint]
     copies = [member._runner.engine.state.table.get(endpoint) for member in members if member is not None]
     return asyncio.get_running_loop().time() - max(copy.replied_at for copy in copies if copy is not None)
+
+
+@contextmanager
+def _record_votes() -> Iterator[Votes]:
+    """Yield the votes that follow a timeout, and keep them current."""
+    votes: Votes = {}
+    has_timed_out = Investigator._has_timed_out
+
+    def check_and_record(investigator: Investigator, copy: Member, investigation: Investigation) -> bool:
+        if is_vote := has_timed_out(investigator, copy, investigation):
+            seconds = asyncio.get_running_loop().time() - investigation.probing_since
+            votes[investigator._state.endpoint, copy.endpoint] = seconds
+        return is_vote
+
+    with patch.object(Investigator, "_has_timed_out", check_and_record):
+        yield votes
 
 
 async def _measure_rate(world: World, seconds: float) -> float:

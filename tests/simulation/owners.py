@@ -35,8 +35,8 @@ class Generation:
     """The process that runs this generation."""
     has_ended: bool = False
     """Whether the process has ended gossip or moved on to another generation."""
-    has_spread: bool = False
-    """Whether another node has ever held this generation."""
+    holders: set[Process] = field(default_factory=set)
+    """The processes of the other nodes that have ever held this generation."""
 
     voters: set[str] = field(default_factory=set)
     """The members that have voted against this generation."""

@@ -70,6 +70,20 @@ def test_member_that_takes_its_role_back_after_a_pause_is_detected(monkeypatch: 
 
 
 @pytest.mark.slow
+def test_generation_that_a_running_peer_knows_and_a_node_reuses_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "gossiper.member.protocol.startup.next_generation", lambda saved, *_: (saved or 1_800_000_000) + 1
+    )
+    assert_detected("generation_reused", seeds=(2100149, *SEEDS))
+
+
+@pytest.mark.slow
+def test_timeout_that_does_not_grow_with_the_overload_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossiper.core.detection.timeouts.compute_timeout_factor", lambda _: 1.0)
+    assert_detected("healthy_member_convicted", seeds=(2100031,), overload=True)
+
+
+@pytest.mark.slow
 def test_gossip_that_stays_more_frequent_after_an_overload_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     start_round = LocalHealth.start_round
 

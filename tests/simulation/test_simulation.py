@@ -33,7 +33,8 @@ from tests.simulation.store.faults import STORE_FAULTS
 #: In 8901203, a member learns that a node has moved and left before it notices the crash at the old address.
 #: In 871036, a node joins through a member that has convicted all others, and that then falls silent.
 #: In 910143, the first poll of a newcomer is lost, and its clock steps back to before the start of all others.
-GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203, 871036, 910143)
+#: In 2100149, a node with a slow clock loses its disk, and reuses a generation that no running peer has known.
+GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203, 871036, 910143, 2100149)
 #: Seed 28 has the real placement, several data centers and shared sessions.
 #: The last seed once made a coordinator finish its decommission during a request.
 STORE_SEEDS = (*range(8), 28, 8910036)
@@ -120,6 +121,12 @@ def test_failover_is_measured_from_the_first_detection() -> None:
 @pytest.mark.parametrize("seed", OVERLOAD_SEEDS)
 def test_starved_members_are_not_convicted_and_return_to_idle(seed: int) -> None:
     assert_no_violation(Options(seed=seed, overload=True))
+
+
+@pytest.mark.slow
+def test_starved_member_may_be_convicted_once_each_voter_has_probed_for_the_longest_timeout() -> None:
+    counts = assert_no_violation(Options(seed=2100031, overload=True))
+    assert counts["convictions after the longest timeout of each voter"]
 
 
 def test_every_fault_has_a_rate() -> None:
