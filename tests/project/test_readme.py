@@ -121,7 +121,7 @@ def test_killed_node_is_explained_and_repaired(
     assert guide.execute(readme.take("--wait-alive")[0])[0] == 0
     repair_output = guide.run("nodetool repair")
     assert re.search(r"Rows streamed +: 1\n", repair_output)
-    assert re.search(r"Comparison bytes +: [34]\d,\d{3} ", repair_output), "the README gives 30 to 40 kB"
+    assert re.search(r"Comparison bytes +: [34]\d,\d{3} ", repair_output), "the README gives 30 to 50 kB"
     guide.run("--consistency local", exact=True)
 
     # The README shows two of the same steps.
