@@ -482,11 +482,12 @@ class Scheduler:
             job.failure_count, job.finished_token = 0, record.token
         elif outcome is not Outcome.INTERRUPTED:
             job.failure_count += 1
-        # A deployment must not use up the attempts, and a period must not be abandoned without a call. Any other loss
-        # of the role counts, because the job may cause it.
+        # The loss of the role uses up an attempt only if the job may have caused it. Otherwise a deployment, or an
+        # election before the call, could end the period.
         is_orderly_stop = self._is_stopping or self._core.local.status != Status.NORMAL
-        is_excused = is_orderly_stop or run.stage in (_Stage.SAVING, _Stage.ANNOUNCING)
-        effects = self._record(job, record, outcome, is_spent=not (outcome is Outcome.INTERRUPTED and is_excused))
+        is_executed = run.stage not in (_Stage.SAVING, _Stage.ANNOUNCING)
+        is_spent = outcome is not Outcome.INTERRUPTED or (is_executed and not is_orderly_stop)
+        effects = self._record(job, record, outcome, is_spent=is_spent)
         if job.failure_count >= FAILURES_MAX and self._leadership.pass_on(job.role):
             text = f"passing the role {job.role!r} on, because its job has failed {job.failure_count} times in a row"
             effects.append(Warn(f"pass {job.role}", text))
