@@ -17,7 +17,7 @@ from unittest.mock import patch
 from gossiper import EndpointDead, Event
 from gossiper.core.detection.investigator import Investigator
 from gossiper.core.detection.watches import WATCH_HEARTBEATS
-from gossiper.core.model.member import Member
+from gossiper.core.model.member import LivenessState, Member
 from gossiper.core.state.investigation import Investigation
 from tests.simulation.machine import Machine
 from tests.simulation.network import MESSAGE_CPU_SECONDS
@@ -105,7 +105,6 @@ def _forbid_convictions(world: World, machine: Machine, silent_endpoints: set[st
             world.counts["convictions after the longest timeout"] += 1
         elif probed_seconds >= _SILENCE_SECONDS_MAX:
             # Other members have had a reply, but each voter has waited for one as long as it would for a dead host.
-            silent_endpoints.add(event.endpoint)
             world.counts["convictions after the longest timeout of each voter"] += 1
         elif event.endpoint not in silent_endpoints:  # A conviction may still be spreading when the member replies.
             detail = f"{member.endpoint} convicted {event.endpoint} with the votes of {event.observers}"
@@ -128,7 +127,9 @@ def _record_votes() -> Iterator[Votes]:
     has_timed_out = Investigator._has_timed_out
 
     def check_and_record(investigator: Investigator, copy: Member, investigation: Investigation) -> bool:
-        if is_vote := has_timed_out(investigator, copy, investigation):
+        is_vote = has_timed_out(investigator, copy, investigation)
+        # The check is repeated while the suspicion lasts, which would make an early vote appear late.
+        if is_vote and copy.state is not LivenessState.SUSPECT:
             seconds = asyncio.get_running_loop().time() - investigation.probing_since
             votes[investigator._state.endpoint, copy.endpoint] = seconds
         return is_vote

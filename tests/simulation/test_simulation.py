@@ -33,7 +33,7 @@ from tests.simulation.store.faults import STORE_FAULTS
 #: In 8901203, a member learns that a node has moved and left before it notices the crash at the old address.
 #: In 871036, a node joins through a member that has convicted all others, and that then falls silent.
 #: In 910143, the first poll of a newcomer is lost, and its clock steps back to before the start of all others.
-#: In 2100149, a node with a slow clock loses its disk, and reuses a generation that no running peer has known.
+#: In 2100149, a node with a slow clock loses its disk, and reuses a generation whose state no running peer has held.
 GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203, 871036, 910143, 2100149)
 #: Seed 28 has the real placement, several data centers and shared sessions.
 #: The last seed once made a coordinator finish its decommission during a request.
