@@ -95,12 +95,6 @@ def _shut_down(connection: socket.socket) -> None:
         connection.shutdown(socket.SHUT_RDWR)
 
 
-def find_free_port() -> int:
-    """Return a port that is currently unused."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
-
-
 def create_member(port: int, **settings: Any) -> AsyncGossiper:
     """Create an unstarted member with a short interval, and timeouts that tolerate a busy machine."""
     defaults: dict[str, Any] = {

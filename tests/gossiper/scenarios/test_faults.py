@@ -12,11 +12,12 @@ from typing import Any
 import pytest
 from effort import scale_for_soak
 from members import Members, cluster_of
-from relays import Relay, are_all_alive, create_member, find_free_port, wait_until
+from relays import Relay, are_all_alive, create_member, wait_until
 
 from gossiper import AsyncGossiper, EndpointDead, GossipConfig, JoinError, Tenure
 from gossiper.testing import VirtualClock, run
 from gossiper.transport.memory import MemoryTransport
+from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 NEWCOMER = "127.0.0.9:7000"
 ROLE = "worker"
@@ -236,7 +237,7 @@ async def test_firewall_that_forgets_its_connections_causes_no_conviction(size: 
 
     async with AsyncExitStack() as stack:
         for _ in range(size):
-            port = find_free_port()
+            port = stack.enter_context(reserve_port())
             relays.append(Relay(port))
             member = create_member(
                 port,

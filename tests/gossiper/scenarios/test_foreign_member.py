@@ -16,10 +16,11 @@ import pytest
 from certificates import Authority
 from commands import run_nodetool
 from foreign_member import ForeignMember
-from relays import find_free_port, wait_until
+from relays import wait_until
 
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.v1 import gossip_pb2
+from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 pytestmark = pytest.mark.slow
 
@@ -58,12 +59,12 @@ class AbstainingMember(ForeignMember):
             await super().vote(requester, target)
 
 
-def find_free_endpoint() -> str:
-    return f"127.0.0.1:{find_free_port()}"
+def reserve_endpoint(stack: AsyncExitStack) -> str:
+    return f"127.0.0.1:{stack.enter_context(reserve_port())}"
 
 
 def create_member(tls: Path | None, *seeds: str) -> AsyncGossiper:
-    config = GossipConfig(cluster_name=CLUSTER, listen=find_free_endpoint(), seeds=seeds, tls=tls, plaintext=not tls)
+    config = GossipConfig(cluster_name=CLUSTER, listen="127.0.0.1:0", seeds=seeds, tls=tls, plaintext=not tls)
     return AsyncGossiper(config)
 
 
@@ -98,10 +99,10 @@ async def test_member_joins_and_its_vote_convicts_a_killed_member(
     async with AsyncExitStack() as stack:
         a = await stack.enter_async_context(create_member(tls))
         b = await stack.enter_async_context(create_member(tls, a.endpoint))
-        endpoint = find_free_endpoint()
+        endpoint = reserve_endpoint(stack)
         foreign = AbstainingMember(endpoint, tls)
         await stack.enter_async_context(foreign.run(a.endpoint))
-        victim = find_free_endpoint()
+        victim = reserve_endpoint(stack)
         process = await stack.enter_async_context(run_candidate(victim, a.endpoint, tls))
         await wait_until(lambda: all(x.is_alive(y) for x in (a, b) for y in (a.endpoint, b.endpoint, endpoint, victim)))
 
@@ -125,7 +126,7 @@ async def test_opinions_of_members_let_a_candidate_replace_a_killed_leader() -> 
     """The candidate is one of three members that remain, so it needs the support of a foreign one."""
     async with AsyncExitStack() as stack:
         candidate = await stack.enter_async_context(create_member(None))
-        leader = find_free_endpoint()
+        leader = reserve_endpoint(stack)
         process = await stack.enter_async_context(run_candidate(leader, candidate.endpoint, None))
 
         def is_leader(endpoint: str) -> bool:
@@ -133,7 +134,7 @@ async def test_opinions_of_members_let_a_candidate_replace_a_killed_leader() -> 
 
         await wait_until(lambda: is_leader(leader))
         for _ in range(2):
-            await stack.enter_async_context(ForeignMember(CLUSTER, find_free_endpoint()).run(candidate.endpoint))
+            await stack.enter_async_context(ForeignMember(CLUSTER, reserve_endpoint(stack)).run(candidate.endpoint))
         await wait_until(lambda: sum(candidate.is_alive(view.endpoint) for view in candidate.members()) == 4)
 
         async def lead(_: object) -> None:

@@ -7,9 +7,10 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
-from relays import Relay, are_all_alive, create_member, find_free_port, wait_until
+from relays import Relay, are_all_alive, create_member, wait_until
 
 from gossiper import AsyncGossiper
+from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 
 @pytest.mark.slow
@@ -17,7 +18,8 @@ async def test_members_reconnect_after_partition() -> None:
     async with AsyncExitStack() as stack:
         members: list[AsyncGossiper] = []
         relays: list[Relay] = []
-        for port in (find_free_port(), find_free_port()):
+        for _ in range(2):
+            port = stack.enter_context(reserve_port())
             relays.append(Relay(port))
             seeds = tuple(known.endpoint for known in members)
             new_member = create_member(port, advertise=await relays[-1].serve(stack), seeds=seeds)
@@ -38,7 +40,7 @@ async def test_members_reconnect_after_partition() -> None:
 async def test_members_seeded_by_load_balancer_form_one_cluster() -> None:
     """The members form one cluster even if the first starts alone and requests are routed back to their senders."""
     async with AsyncExitStack() as stack:
-        ports = [find_free_port() for _ in range(3)]
+        ports = [stack.enter_context(reserve_port()) for _ in range(3)]
         balancer = Relay(ports[0])
         seed = await balancer.serve(stack)
         members = [create_member(port, seeds=(seed,)) for port in ports]
@@ -53,7 +55,7 @@ async def test_members_seeded_by_load_balancer_form_one_cluster() -> None:
 async def test_members_that_swap_addresses_are_found_once_names_are_updated(tmp_path: Path) -> None:
     """Members find each other again, although existing connections still lead to the previously resolved addresses."""
     async with AsyncExitStack() as stack:
-        ports = [find_free_port() for _ in range(3)]
+        ports = [stack.enter_context(reserve_port()) for _ in range(3)]
         names = [Relay(port) for port in ports]
         endpoints = [await name.serve(stack) for name in names]
 
