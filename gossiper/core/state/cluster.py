@@ -335,8 +335,8 @@ class ClusterState:
             return False
         merged_values, version = merge_values(member.values, member.states_version, state)
         gc_version = max(member.gc_version, state.gc_version)
-        # The owner has purged these tombstones, but they are needed until all up to there is known (invariant 4).
-        values = _purge(merged_values, gc_version) if gc_version <= version else merged_values
+        # A copy that is behind needs these tombstones no more than the owner does, because it relays its full state.
+        values = _purge(merged_values, gc_version)
         if not is_within_state_limits(values):
             # Each delta was within the limits, but their sum is not. Peers would reject the relayed state.
             self.rejected["too_large"] += 1

@@ -199,6 +199,24 @@ def test_late_message_does_not_resurrect_purged_value() -> None:
     assert "a" not in get_owner(state).values
 
 
+@pytest.mark.parametrize("step", [1, -1], ids=["in order", "reversed"])
+def test_copy_that_is_behind_purges_tombstones_and_still_relays_the_deletion(step: int) -> None:
+    owner, relay, receiver = Owner(), make_observer(), make_observer()
+    owner.publish({"a": "1"})
+    receiver.apply([owner.build_delta(0)], OWNER)
+    owner.publish({"a": None})
+    relay.apply([owner.build_delta(0)], OWNER)
+    messages = []
+    for _ in range(2):
+        owner.purge_tombstones()
+        owner.publish({"b": None})
+        messages.append(owner.build_delta(owner.list_versions()[-1]))
+    for message in messages[::step]:
+        relay.apply([message], OWNER)
+    receiver.apply([get_owner(relay).build_state(get_owner(receiver).states_version)], OBSERVER)
+    assert set(get_owner(relay).values) == set(get_owner(receiver).values) == {"STATUS"}
+
+
 def test_full_state_is_sent_if_delta_would_need_purged_tombstones() -> None:
     owner = Owner()
     owner.publish({"a": "1"})

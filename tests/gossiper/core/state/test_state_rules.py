@@ -184,8 +184,8 @@ def test_gc_version_never_decreases_within_a_generation(node: StateDriver) -> No
     assert node.export().gc_version == 0
 
 
-@pytest.mark.parametrize(("gc_version", "is_kept"), [(9, True), (10, False), (11, True)])
-def test_a_tombstone_is_purged_only_below_both_watermarks(node: StateDriver, gc_version: int, is_kept: bool) -> None:
+@pytest.mark.parametrize(("gc_version", "is_kept"), [(9, True), (10, False), (11, False)])
+def test_a_tombstone_is_purged_once_its_owner_has_purged_it(node: StateDriver, gc_version: int, is_kept: bool) -> None:
     node.apply(A, {"live": VersionedValue(5, "x"), "deleted": build_tombstone(10)})
     assert node.apply(A, gc_version=gc_version) == 0
     assert set(dict(node.export().values)) == ({"live", "deleted"} if is_kept else {"live"})
