@@ -44,6 +44,8 @@ _RATE_SECONDS: Final = float(WATCH_HEARTBEATS)  # The gossip interval is one sec
 
 #: The seconds for which a member had probed another without a reply at its latest vote, by the endpoints of both.
 Votes = dict[tuple[str, str], float]
+#: An endpoint and the number of its conviction, which is the same on every member that the conviction reaches.
+Conviction = tuple[str, int]
 
 
 async def run_overload_phases(world: World) -> None:
@@ -55,9 +57,9 @@ async def run_overload_phases(world: World) -> None:
 async def _starve_and_recover(world: World, votes: Votes) -> None:
     rng, machines = world.create_rng("overload"), world.machines
     await asyncio.sleep(_SETTLE_SECONDS)
-    silent_endpoints: set[str] = set()
+    justified: set[Conviction] = set()
     for machine in machines:
-        _forbid_convictions(world, machine, silent_endpoints, votes)
+        _forbid_convictions(world, machine, justified, votes)
     idle_rate = await _measure_rate(world, _RATE_SECONDS)
 
     cpu = Cpu(cores=2.0)
@@ -89,7 +91,7 @@ async def _starve_and_recover(world: World, votes: Votes) -> None:
     world.network.processes = {}
 
 
-def _forbid_convictions(world: World, machine: Machine, silent_endpoints: set[str], votes: Votes) -> None:
+def _forbid_convictions(world: World, machine: Machine, justified: set[Conviction], votes: Votes) -> None:
     """Check that a machine's member considers all members alive, and report early convictions from now on."""
     member = machine.member
     assert member is not None
@@ -99,14 +101,18 @@ def _forbid_convictions(world: World, machine: Machine, silent_endpoints: set[st
     def check(event: Event) -> None:
         if not isinstance(event, EndpointDead) or event.reason != "convicted":
             return
+        copy = member._runner.engine.state.table.get(event.endpoint)
+        assert copy is not None
+        conviction = (event.endpoint, copy.verdict // 2)
         probed_seconds = min((votes.get((voter, event.endpoint), 0.0) for voter in event.observers), default=0.0)
         if _measure_silence(world, event.endpoint) >= _SILENCE_SECONDS_MAX:
-            silent_endpoints.add(event.endpoint)
+            justified.add(conviction)
             world.counts["convictions after the longest timeout"] += 1
         elif probed_seconds >= _SILENCE_SECONDS_MAX:
             # Other members have had a reply, but each voter has waited for one as long as it would for a dead host.
+            justified.add(conviction)
             world.counts["convictions after the longest timeout of each voter"] += 1
-        elif event.endpoint not in silent_endpoints:  # A conviction may still be spreading when the member replies.
+        elif conviction not in justified:  # A conviction may still be spreading when the member replies.
             detail = f"{member.endpoint} convicted {event.endpoint} with the votes of {event.observers}"
             world.report(Violation("healthy_member_convicted", detail))
 
