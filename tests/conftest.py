@@ -36,7 +36,7 @@ from page_runner import OpenPage, PageRunner
 
 # These tests choose their own addresses, so they use the fixtures of the plugin without its isolation.
 from gossiper.testing.plugin import blocking_cluster, memory_cluster, run_virtual, virtual_clock, virtual_runner  # noqa: F401
-from gossiper_tools.kvstore.devcluster.children import wait_until
+from gossiper_tools.kvstore.devcluster.children import reserve_port, wait_until
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster
 from peerkit.cli import _QueuedHandler
 from peerkit.tls.secret import open_user_file
@@ -201,6 +201,13 @@ def eventually() -> Callable[..., None]:
         wait_until(condition, description or condition.__qualname__, seconds)
 
     return wait
+
+
+@pytest.fixture
+def free_port() -> Iterator[int]:
+    """Reserve a loopback port, which refuses connections until the test listens on it."""
+    with reserve_port() as port:
+        yield port
 
 
 @pytest.fixture

@@ -417,10 +417,9 @@ async def test_port_in_use_is_reported_in_one_line(option: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("reader", ["gone", "hangs"])
-async def test_member_exits_when_its_stdout_reader_is_closed_or_blocked(reader: str) -> None:
+async def test_member_exits_when_its_stdout_reader_is_closed_or_blocked(reader: str, free_port: int) -> None:
     read_fd, write = os.pipe()
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        endpoint = f"127.0.0.1:{listener.getsockname()[1]}"
+    endpoint = f"127.0.0.1:{free_port}"
     if reader == "hangs":
         os.set_blocking(write, False)
         with suppress(BlockingIOError):

@@ -12,7 +12,7 @@ import re
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -29,7 +29,6 @@ from antientropy.v1 import admin_pb2 as repair_pb2
 from antientropy.v1 import admin_pb2_grpc as repair_grpc
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc
-from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.nodetool.why import highlight_verdict
 
 HOST_IDS = [f"00000000-0000-4000-8000-00000000000{number}" for number in range(1, 6)]
@@ -189,12 +188,6 @@ def run(capsys: pytest.CaptureFixture[str]) -> Run:
     """Return a function that runs nodetool in a thread, so that the event loop can serve its requests."""
 
     return partial(run_nodetool, capsys)
-
-
-@pytest.fixture
-def closed_port() -> Iterator[int]:
-    with reserve_port() as port:
-        yield port
 
 
 # --- status
@@ -358,9 +351,9 @@ async def test_status_wait_limit_applies_to_a_hung_node(run: Run) -> None:
     assert "within 0.5 s" in result.err
 
 
-async def test_status_wait_times_out_if_the_node_is_unreachable(run: Run, closed_port: int) -> None:
-    result = await run("status", "--wait-alive", "1", "--wait-seconds", "0.3", port=closed_port)
-    result.assert_error(1, "0.3 s", f"127.0.0.1:{closed_port}", "refused")
+async def test_status_wait_times_out_if_the_node_is_unreachable(run: Run, free_port: int) -> None:
+    result = await run("status", "--wait-alive", "1", "--wait-seconds", "0.3", port=free_port)
+    result.assert_error(1, "0.3 s", f"127.0.0.1:{free_port}", "refused")
 
 
 @pytest.mark.slow
@@ -818,12 +811,12 @@ async def test_replicas(run: Run) -> None:
 # --- errors that every command shares
 
 
-async def test_refused_connection_exits_with_5(run: Run, closed_port: int) -> None:
+async def test_refused_connection_exits_with_5(run: Run, free_port: int) -> None:
     for command in (
         "status", "gossipinfo", "failuredetector", "info", "netstats", "describecluster", "replicas", "repair"
     ):  # fmt: skip
-        result = await run(command, "-p", str(closed_port))
-        result.assert_error(5, f"127.0.0.1:{closed_port}", "refused")
+        result = await run(command, "-p", str(free_port))
+        result.assert_error(5, f"127.0.0.1:{free_port}", "refused")
         assert not result.out
 
 
@@ -832,11 +825,11 @@ async def test_unresolvable_host_exits_with_5(run: Run) -> None:
     result.assert_error(5, "no-such-host.invalid:7000", "resolved")
 
 
-async def test_ipv6_address_is_accepted_and_shown_in_brackets(run: Run, closed_port: int) -> None:
+async def test_ipv6_address_is_accepted_and_shown_in_brackets(run: Run, free_port: int) -> None:
     for host in ("::1", "[::1]"):
-        result = await run("-h", host, "status", port=closed_port)
+        result = await run("-h", host, "status", port=free_port)
         assert result.status == 5
-        assert f" [::1]:{closed_port}: " in result.err
+        assert f" [::1]:{free_port}: " in result.err
 
 
 @pytest.mark.parametrize(

@@ -55,11 +55,10 @@ os._exit(0)
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
-def test_child_of_a_killed_parent_keeps_no_port_connection_or_lock(host: str, tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        address = probe.getsockname()
-    endpoint = f"127.0.0.1:{address[1]}"
-    command = [*PYTHON, "-c", SURVIVOR, f"{host}:{address[1]}", endpoint, str(tmp_path)]
+def test_child_of_a_killed_parent_keeps_no_port_connection_or_lock(host: str, free_port: int, tmp_path: Path) -> None:
+    address = ("127.0.0.1", free_port)
+    endpoint = f"127.0.0.1:{free_port}"
+    command = [*PYTHON, "-c", SURVIVOR, f"{host}:{free_port}", endpoint, str(tmp_path)]
     secret = generate_secret()
     environment = ENVIRONMENT | {"GOSSIPER_SECRET": secret}
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as parent:
