@@ -482,11 +482,11 @@ class Scheduler:
             job.failure_count, job.finished_token = 0, record.token
         elif outcome is not Outcome.INTERRUPTED:
             job.failure_count += 1
-        # The loss of the role uses up an attempt only if the job may have caused it. Otherwise a deployment, or an
-        # election before the call, could end the period.
+        # The loss of the role uses up an attempt only if the job may have caused it. Otherwise a deployment, or a
+        # loss of the role before the call, could end the period.
         is_orderly_stop = self._is_stopping or self._core.local.status != Status.NORMAL
-        is_executed = run.stage not in (_Stage.SAVING, _Stage.ANNOUNCING)
-        is_spent = outcome is not Outcome.INTERRUPTED or (is_executed and not is_orderly_stop)
+        has_started = run.stage not in (_Stage.SAVING, _Stage.ANNOUNCING)
+        is_spent = outcome is not Outcome.INTERRUPTED or (has_started and not is_orderly_stop)
         effects = self._record(job, record, outcome, is_spent=is_spent)
         if job.failure_count >= FAILURES_MAX and self._leadership.pass_on(job.role):
             text = f"passing the role {job.role!r} on, because its job has failed {job.failure_count} times in a row"

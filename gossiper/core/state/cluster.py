@@ -335,7 +335,8 @@ class ClusterState:
             return False
         merged_values, version = merge_values(member.values, member.states_version, state)
         gc_version = max(member.gc_version, state.gc_version)
-        # A copy that is behind needs these tombstones no more than the owner does, because it relays its full state.
+        # A purge loses no deletion, even if ``version`` is below ``gc_version``. Invariant 4 rejects the old values,
+        # and a peer that may have missed a purged tombstone gets the full state (see ``Member.build_state``).
         values = _purge(merged_values, gc_version)
         if not is_within_state_limits(values):
             # Each delta was within the limits, but their sum is not. Peers would reject the relayed state.

@@ -207,12 +207,13 @@ def test_copy_that_is_behind_purges_tombstones_and_still_relays_the_deletion(ste
     owner.publish({"a": None})
     relay.apply([owner.build_delta(0)], OWNER)
     messages = []
-    for _ in range(2):
+    for _ in range(2):  # The relay misses each deletion of "b", and learns only that the owner has purged.
         owner.purge_tombstones()
         owner.publish({"b": None})
         messages.append(owner.build_delta(owner.list_versions()[-1]))
     for message in messages[::step]:
         relay.apply([message], OWNER)
+    assert get_owner(relay).states_version < get_owner(relay).gc_version
     receiver.apply([get_owner(relay).build_state(get_owner(receiver).states_version)], OBSERVER)
     assert set(get_owner(relay).values) == set(get_owner(receiver).values) == {"STATUS"}
 
