@@ -106,7 +106,7 @@ class ScanResponse(_message.Message):
     waits_for: _builtins.str
     """The coordinator of the repair whose turn this scan is waiting for, or empty."""
     is_unreadable: _builtins.bool
-    """Whether the application's own scan has caused the error. 0.3.0 does not set this."""
+    """Whether the application's own scan has caused the error."""
     def __init__(
         self,
         *,

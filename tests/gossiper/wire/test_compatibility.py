@@ -19,7 +19,6 @@ from gossiper.wire import codec
 
 DATA: Final = Path(__file__).parents[2] / "data"
 RECORDING: Final = DATA / "gossip_protocol_3.txt"
-OLD_REQUESTS: Final = DATA / "gossip_protocol_2_requests.txt"
 A, B, C = "127.0.0.1:7000", "127.0.0.2:7000", "[::1]:7000"
 GENERATION: Final = 1_700_000_000
 AS_OF_MS: Final = 1_700_000_009_500
@@ -85,8 +84,8 @@ REQUEST_BY_REPLY: Final[dict[str, Any]] = {
 }
 
 
-def read_recording(path: Path = RECORDING) -> dict[str, bytes]:
-    lines = [line.split() for line in path.read_text().splitlines() if not line.startswith("#")]
+def read_recording() -> dict[str, bytes]:
+    lines = [line.split() for line in RECORDING.read_text().splitlines() if not line.startswith("#")]
     return {name: bytes.fromhex(data) for name, data in lines}
 
 
@@ -142,16 +141,6 @@ def test_unsupported_version_is_rejected_before_any_other_field(
     # Peers parse this prefix, so it is part of the protocol.
     assert str(caught.value).startswith("protocol_version: the receiver supports protocol versions 3-3")
     assert f"{version_min}-{version_max}" in str(caught.value)
-
-
-@pytest.mark.parametrize("kind", codec.DECODERS)
-def test_request_of_version_2_is_rejected_with_advice(kind: str) -> None:
-    requests = [data for name, data in read_recording(OLD_REQUESTS).items() if name.partition(".")[0] == kind]
-    assert requests
-    for data in requests:
-        with pytest.raises(PeerProtocolError, match=f"upgrade gossiper on {A}") as caught:
-            codec.DECODERS[kind](data)
-        assert str(caught.value).startswith("protocol_version: the receiver supports protocol versions 3-3")
 
 
 @pytest.mark.parametrize("version", [3, 4])

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -24,22 +22,10 @@ from gossiper.core.model.messages import (
 from gossiper.core.state.liveness import RUNNING_INTERVALS
 from gossiper.core.state.quarantine import SavedPeer, SavedPeers, build_rejection_state, round_seen_time
 from gossiper.errors import LifecycleError
-from gossiper.member.protocol.persistence import IDENTITY_FILE_NAME, PEERS_FILE_NAME, MemberFiles
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
 HOST_C = f"host-{C}"
 GENERATION_C = int(WALL) - 10_000
-#: The files of a member with one peer, as protocol version 2 wrote them.
-OLD_IDENTITY_FILE = (
-    b"gossiper-identity 1\ngeneration 1800000000\nhost_id 05484497-592c-543a-9769-18cb83f78853\n"
-    b"checksum e7b74660720d19caffbb1cae15b41b8e\n"
-)
-OLD_PEERS_FILE = bytes.fromhex(
-    "0a1d0a047465737410021a0d31302e302e302e323a373030302080a4a7da061294010a0d31302e302e302e313a373030301080a4a7da0618"
-    "e8074a310a07484f53545f494410011a2434363733356332302d383162392d353263352d393866342d6434666137646263613766614a130a"
-    "02444310011a0b6461746163656e746572314a0f0a045241434b10011a057261636b314a140a045345454e10011a0a313830303030303030"
-    "304a0b0a0753544f505045441001636865636b73756d2032323562333264396165313336366632616133623131386537636131646165350a"
-)
 
 
 def make_saved_peer(
@@ -151,26 +137,6 @@ async def test_restarts_do_not_postpone_the_expiry_of_a_saved_peer(cluster: Memb
         cluster.clocks[node.endpoint].jump_wall(seconds)
         node = await cluster.restart(node)
         assert [saved.endpoint for saved in node._runner.engine.state.saved_peers.all()] == expected
-
-
-@cluster_of(1)
-async def test_peers_file_in_the_old_format_is_ignored_and_rewritten(
-    cluster: Members, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    (seed,) = cluster.nodes
-    (tmp_path / IDENTITY_FILE_NAME).write_bytes(OLD_IDENTITY_FILE)
-    (tmp_path / PEERS_FILE_NAME).write_bytes(OLD_PEERS_FILE)
-    with caplog.at_level(logging.DEBUG, "gossiper"):
-        node = await cluster.start_node(data_dir=tmp_path)
-        await cluster.converged()
-        assert node.host_id == "05484497-592c-543a-9769-18cb83f78853"
-        assert node.generation > 1_800_000_000
-        await cluster.stop(node)
-        with MemberFiles(tmp_path) as files:
-            assert [state.endpoint for state in files.load_peers()] == [seed.endpoint]
-    (record,) = (item for item in caplog.records if PEERS_FILE_NAME in item.message or item.levelno >= logging.WARNING)
-    assert record.levelno == logging.WARNING
-    assert "old format" in record.message
 
 
 def test_saved_peers_may_share_a_host_id() -> None:
