@@ -16,8 +16,7 @@ import math
 from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict, dataclass, replace
-from enum import Enum
+from dataclasses import dataclass, replace
 from heapq import heappop, heappush
 from pathlib import Path
 from typing import Any, Final
@@ -132,11 +131,9 @@ class RepairHistory:
 
     def _load_entry(self, entry: dict[str, Any]) -> None:
         if "session" in entry:
-            self._repairs.append(replace(_parse_repair(entry["session"]), parent_id=entry.get("parent_id", "")))
-            return
-        fields = entry["repaired"]
-        fields |= {"token_range": TokenRange(**fields["token_range"]), "replicas": tuple(fields["replicas"])}
-        self._put_range(entry["keyspace"], RepairedRange(**fields))
+            self._repairs.append(_parse_repair(entry))
+        else:
+            self._put_range(entry["keyspace"], _parse_range(entry["repaired"]))
 
     def _append(self, line: str) -> None:
         if self._path is None:
@@ -183,37 +180,82 @@ class RepairHistory:
         self._has_io_error = True
 
 
-def _format_line(entry: dict[str, Any]) -> str:
-    def encode_enum(value: Enum) -> Any:
-        return value.value
+# --- the file format, whose keys must not change when a field is renamed or added ---
 
-    return json.dumps(entry, default=encode_enum, separators=(",", ":")) + "\n"
+#: The field of ``RepairInfo`` for each key. The file calls a repair a "session".
+_REPAIR_FIELDS: Final = {
+    "session_id": "repair_id",
+    "keyspace": "keyspace",
+    "state": "state",
+    "coordinator": "coordinator",
+    "replicas": "replicas",
+    "token_ranges": "token_ranges",
+    "started_at": "started_at",
+    "updated_at": "updated_at",
+    "ended_at": "ended_at",
+    "progress": "progress",
+    "statistics": "statistics",
+    "detail": "detail",
+    "mode": "mode",
+    "restricted": "restricted",
+}
+#: The field of ``RepairStatistics`` for each key.
+_STATISTICS_FIELDS: Final = {
+    "rows_differing": "rows_differing",
+    "rows_moved": "rows_moved",
+    "rows_optimal": "rows_optimal",
+    "rows_conflicting": "rows_conflicting",
+    "find_bytes": "find_bytes",
+    "move_bytes": "move_bytes",
+    "round_trips": "round_trips",
+    "requests": "requests",
+    "pairs_compared": "pairs_compared",
+    "pairs_equal": "pairs_equal",
+    "strategies": "strategies",
+    "elapsed_seconds": "elapsed_seconds",
+}
+
+
+def _format_line(entry: dict[str, Any]) -> str:
+    def encode(value: Any) -> Any:
+        if isinstance(value, TokenRange):
+            return {"first": value.first, "last": value.last}
+        if isinstance(value, RepairStatistics):
+            return {key: getattr(value, name) for key, name in _STATISTICS_FIELDS.items()}
+        return value.value  # An enum.
+
+    return json.dumps(entry, default=encode, separators=(",", ":")) + "\n"
 
 
 def _format_repair(repair: RepairInfo) -> str:
-    # The file format calls a repair a "session". Renaming the keys would make existing histories unreadable.
-    fields = asdict(repair)
-    parent_id = fields.pop("parent_id")  # The released format has it beside the session.
-    entry = {"session": {"session_id": fields.pop("repair_id"), **fields}}
-    return _format_line(entry | {"parent_id": parent_id} if parent_id else entry)
+    entry = {"session": {key: getattr(repair, name) for key, name in _REPAIR_FIELDS.items()}}
+    return _format_line(entry | {"parent_id": repair.parent_id} if repair.parent_id else entry)
+
+
+def _parse_repair(entry: dict[str, Any]) -> RepairInfo:
+    session = entry["session"]
+    fields = {name: session[key] for key, name in _REPAIR_FIELDS.items()}
+    fields.update(
+        state=RepairState(session["state"]),
+        mode=RepairMode(session["mode"]),
+        replicas=tuple(session["replicas"]),
+        token_ranges=tuple(TokenRange(part["first"], part["last"]) for part in session["token_ranges"]),
+        statistics=RepairStatistics(**{name: session["statistics"][key] for key, name in _STATISTICS_FIELDS.items()}),
+    )
+    return RepairInfo(**fields, parent_id=entry.get("parent_id", ""))
 
 
 def _format_range(keyspace: str, entry: RepairedRange) -> str:
-    return _format_line({"keyspace": keyspace, "repaired": asdict(entry)})
+    fields = {"token_range": entry.token_range, "replicas": entry.replicas, "repaired_at": entry.repaired_at}
+    return _format_line({"keyspace": keyspace, "repaired": fields | {"differences": entry.differences}})
 
 
-def _parse_repair(fields: dict[str, Any]) -> RepairInfo:
-    fields["repair_id"] = fields["session_id"]
-    del fields["session_id"]
-    return RepairInfo(
-        **fields
-        | {
-            "state": RepairState(fields["state"]),
-            "mode": RepairMode(fields["mode"]),
-            "replicas": tuple(fields["replicas"]),
-            "token_ranges": tuple(TokenRange(**token_range) for token_range in fields["token_ranges"]),
-            "statistics": RepairStatistics(**fields["statistics"]),
-        }
+def _parse_range(fields: dict[str, Any]) -> RepairedRange:
+    return RepairedRange(
+        token_range=TokenRange(fields["token_range"]["first"], fields["token_range"]["last"]),
+        replicas=tuple(fields["replicas"]),
+        repaired_at=fields["repaired_at"],
+        differences=fields["differences"],
     )
 
 
