@@ -69,7 +69,7 @@ TARGETS: Final = {
     ),
     "tombstones": (
         "antientropy/core/tombstones.py",
-        "antientropy/core/test_tombstones.py antientropy/replica/test_watermarks.py",
+        "antientropy/core/test_tombstones.py antientropy/replicas/test_watermarks.py",
     ),
     "map_table": (
         "antientropy/map/table.py",
@@ -115,8 +115,8 @@ TARGETS: Final = {
         "antientropy/replicator/test_repairs_of_stores.py antientropy/replicator/test_summaries.py",
     ),
     "scanned": (
-        "antientropy/scanned/store.py",
-        "antientropy/scanned/test_scanned.py antientropy/replicator/test_replicator.py",
+        "antientropy/replicas/scanned_store.py",
+        "antientropy/replicas/test_scanned.py antientropy/replicator/test_replicator.py",
     ),
     "roster": ("gossiper_tools/kvstore/cluster/core/roster.py", "gossiper_tools/kvstore/cluster/core/test_roster.py"),
     "quorum": ("gossiper_tools/kvstore/cluster/core/quorum.py", "gossiper_tools/kvstore/cluster/core/test_quorum.py"),
@@ -124,7 +124,7 @@ TARGETS: Final = {
         "gossiper_tools/kvstore/cluster/core/placement.py",
         "gossiper_tools/kvstore/cluster/core/test_placement.py",
     ),
-    "watermarks": ("antientropy/replica/watermarks.py", "antientropy/replica/test_watermarks.py"),
+    "watermarks": ("antientropy/replicas/watermarks.py", "antientropy/replicas/test_watermarks.py"),
     "maintenance": (
         "antientropy/repair/maintenance.py",
         "antientropy/repair/test_maintenance.py antientropy/repair/test_scrub.py",

@@ -38,7 +38,7 @@ from antientropy.gossip import GONE_STATUSES, build_gossip_key, publish_changes,
 from antientropy.map.file import MapFile
 from antientropy.map.table import CHUNK_ROWS, MapTable, encode_entries, encode_key
 from antientropy.repair.rpc.codec import encode_tokens
-from antientropy.replica.indexed import in_thread
+from antientropy.replicas.indexed import in_thread
 from gossiper import (
     AsyncGossiper,
     CallError,

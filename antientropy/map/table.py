@@ -33,7 +33,7 @@ from antientropy.core.tokens import ALL_TOKENS
 from antientropy.errors import MapError, PeerMessageError
 from antientropy.map.file import MapFile
 from antientropy.repair.rpc import codec
-from antientropy.replica.indexed import Replica, ReplicaSnapshot
+from antientropy.replicas.indexed import Replica, ReplicaSnapshot
 from antientropy.stores.memory import MemoryRowStore
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.values import TAG_BYTES, decode_value, encode_value

@@ -16,8 +16,8 @@ from antientropy.core.tokens import Buckets, TokenSet
 from antientropy.core.tombstones import Watermarks
 from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.session import RepairSession
-from antientropy.replica.indexed import Replica, ReplicaSnapshot
-from antientropy.replica.watermarks import WatermarkStore
+from antientropy.replicas.indexed import Replica, ReplicaSnapshot
+from antientropy.replicas.watermarks import WatermarkStore
 from gossiper.core.detection.local_health import LocalHealth
 from gossiper.core.interface import CoreInterface
 from gossiper_tools.kvstore.cluster.core.quorum import View

@@ -14,8 +14,8 @@ from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.handoff import Handoff
 from antientropy.repair.membership import SelectedRange
 from antientropy.repair.placement import Placement
-from antientropy.scanned.application import StoreAdapter
-from antientropy.scanned.store import ScannedStore
+from antientropy.replicas.application import StoreAdapter
+from antientropy.replicas.scanned_store import ScannedStore
 from antientropy.v1.repair_pb2 import ValidateResponse
 from tests.simulation.options import Options
 from tests.simulation.run import run_seed

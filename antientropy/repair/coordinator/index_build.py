@@ -6,7 +6,7 @@ import asyncio
 from concurrent.futures import Future
 
 from antientropy.repair.coordinator.progress import REPORT_INTERVAL_SECONDS, RepairProgress
-from antientropy.replica.indexed import BaseReplica
+from antientropy.replicas.indexed import BaseReplica
 
 
 async def wait_for_index(replica: BaseReplica, progress: RepairProgress) -> None:

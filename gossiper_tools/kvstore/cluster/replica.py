@@ -22,7 +22,7 @@ from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerMessageError, StoreError
 from antientropy.limits import KEY_BYTES_MAX
 from antientropy.repair.rpc.transport import CallError
-from antientropy.replica.indexed import in_thread
+from antientropy.replicas.indexed import in_thread
 from antientropy.stores.base import RowStore
 from gossiper_tools.kvstore.cluster import codec
 from gossiper_tools.kvstore.cluster.batches import Batcher

@@ -21,7 +21,7 @@ from google.protobuf.message import DecodeError
 from antientropy.core.tokens import Buckets
 from antientropy.errors import PeerMessageError, StoreCorruptError, StoreFullError
 from antientropy.repair.membership import Membership, ReplicatedRange
-from antientropy.replica.indexed import in_thread
+from antientropy.replicas.indexed import in_thread
 from antientropy.stores.base import RowStore
 from antientropy.stores.enforcement import CLOSED_BUCKETS_KEY
 from gossiper import AsyncGossiper, EndpointView

@@ -21,8 +21,8 @@ from antientropy import LmdbRowStore, MemoryRowStore, RepairState, Row, StoreErr
 from antientropy.core.rows import RowBatch
 from antientropy.core.tokens import ALL_TOKENS, BUCKETS
 from antientropy.core.tombstones import WRITE_FENCE_KEY, decode_versions, encode_versions
-from antientropy.replica import indexed
-from antientropy.replica.indexed import Replica
+from antientropy.replicas import indexed
+from antientropy.replicas.indexed import Replica
 from antientropy.stores.lmdb import LmdbTransaction
 
 FULL = TokenRange.full()

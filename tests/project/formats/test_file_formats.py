@@ -24,8 +24,8 @@ from antientropy.map.file import MapFile
 from antientropy.repair.history import RepairedRange, RepairHistory
 from antientropy.repair.maintenance import scrub_next_bucket
 from antientropy.repair.models import RepairInfo, RepairStatistics
-from antientropy.replica.indexed import Replica
-from antientropy.replica.watermarks import WatermarkStore
+from antientropy.replicas.indexed import Replica
+from antientropy.replicas.watermarks import WatermarkStore
 from gossiper import GossipConfig
 from gossiper.coordination.jobs.records import Outcome, RunRecord
 from gossiper.core.model.messages import Sender

@@ -17,7 +17,7 @@ from antientropy.core.merkle import Root
 from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, node_range
 from antientropy.limits import RANGES_PER_REPAIR_MAX
-from antientropy.replica.indexed import Replica
+from antientropy.replicas.indexed import Replica
 from antientropy.stores.base import StoreReader
 from antientropy.stores.memory import MemoryReader
 

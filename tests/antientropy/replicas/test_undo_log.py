@@ -11,8 +11,8 @@ from antientropy.core import hashing
 from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, TokenSet
 from antientropy.errors import StoreClosedError
-from antientropy.replica import undo_log
-from antientropy.replica.indexed import Replica
+from antientropy.replicas import undo_log
+from antientropy.replicas.indexed import Replica
 from antientropy.stores import memory
 
 

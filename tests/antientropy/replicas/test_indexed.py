@@ -25,8 +25,8 @@ from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, TokenSet, node_range
 from antientropy.core.tombstones import find_expired
 from antientropy.errors import StoreClosedError
 from antientropy.limits import PENDING_CHANGES_MAX
-from antientropy.replica.indexed import EPOCH_KEY, Replica, ReplicaSnapshot
-from antientropy.replica.row_io import read_rows
+from antientropy.replicas.indexed import EPOCH_KEY, Replica, ReplicaSnapshot
+from antientropy.replicas.row_io import read_rows
 from antientropy.stores.base import StoreReader
 from antientropy.stores.memory import MemoryReader
 
@@ -201,7 +201,7 @@ def test_tree_deepens_as_rows_are_added(store: Store) -> None:
 
 
 def test_writer_applies_pending_changes_above_the_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("antientropy.replica.indexed.PENDING_CHANGES_MAX", 10)
+    monkeypatch.setattr("antientropy.replicas.indexed.PENDING_CHANGES_MAX", 10)
     with Replica(store) as replica:
         store.apply(make_rows(9))
         assert replica._pending_count == 9

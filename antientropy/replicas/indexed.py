@@ -12,7 +12,7 @@ A write that a signal handler has interrupted may be missing from the log. Nothi
 from an earlier snapshot, and the next comparison rebuilds the index.
 
 An open reader pins old pages of the store, so LMDB allocates new pages for every concurrent write, about 11 KiB for a
-single row. A :class:`ReplicaSnapshot` therefore keeps no reader open (see :mod:`antientropy.replica.undo_log`). For the
+single row. A :class:`ReplicaSnapshot` therefore keeps no reader open (see :mod:`antientropy.replicas.undo_log`). For the
 same reason, :func:`index_all_rows` scans the token range in chunks, with a short-lived reader for each chunk.
 """
 
@@ -51,9 +51,9 @@ from antientropy.core.tokens import (
 from antientropy.core.tombstones import find_expired, zero_versions
 from antientropy.errors import StoreClosedError, StoreError
 from antientropy.limits import CHUNK_TOKENS, PENDING_CHANGES_MAX
-from antientropy.replica.row_io import apply_rows
-from antientropy.replica.undo_log import INTERRUPTED_MESSAGE, UndoLog
-from antientropy.replica.window import RowWindow
+from antientropy.replicas.row_io import apply_rows
+from antientropy.replicas.undo_log import INTERRUPTED_MESSAGE, UndoLog
+from antientropy.replicas.window import RowWindow
 from antientropy.stores.base import RowStore
 from antientropy.stores.source import RowReader, RowSource
 from antientropy.stores.threads import run_blocking

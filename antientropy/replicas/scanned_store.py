@@ -31,8 +31,8 @@ from antientropy.core.rows import Changes, RowBatch
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.errors import ScanError, StoreError
 from antientropy.limits import CHUNK_BYTES_MAX, VALUE_BYTES_MAX
-from antientropy.scanned.application import LOG_HINT, StoreAdapter, decode_field
-from antientropy.scanned.spool import Columns, Entries, Spool, SpoolReader, to_digests
+from antientropy.replicas.application import LOG_HINT, StoreAdapter, decode_field
+from antientropy.replicas.spool import Columns, Entries, Spool, SpoolReader, to_digests
 from antientropy.stores.threads import run_blocking
 from peerkit.logs import get_logger
 from peerkit.text import format_count

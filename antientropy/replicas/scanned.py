@@ -13,12 +13,12 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import StoreError
 from antientropy.limits import CHUNK_TOKENS_PUSHED_TO_APPLICATION
-from antientropy.replica.indexed import BaseReplica, Lease, ThreadRunner
-from antientropy.replica.row_io import drop_oversized
-from antientropy.replica.window import WINDOW_ROWS
-from antientropy.scanned.application import StoreAdapter, decode_field
-from antientropy.scanned.spool import Spool
-from antientropy.scanned.store import MERGE_ROWS_MAX, NOT_SCANNED_MESSAGE, ScannedStore
+from antientropy.replicas.application import StoreAdapter, decode_field
+from antientropy.replicas.indexed import BaseReplica, Lease, ThreadRunner
+from antientropy.replicas.row_io import drop_oversized
+from antientropy.replicas.scanned_store import MERGE_ROWS_MAX, NOT_SCANNED_MESSAGE, ScannedStore
+from antientropy.replicas.spool import Spool
+from antientropy.replicas.window import WINDOW_ROWS
 from antientropy.stores.memory import MemoryRowStore
 from antientropy.stores.source import iter_batches
 from antientropy.stores.threads import run_blocking

@@ -26,7 +26,7 @@ from antientropy.core.hashing import token_of
 from antientropy.core.tokens import BUCKET_SHIFT
 from antientropy.errors import ScanError, StoreError
 from antientropy.limits import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, VERSION_MAX
-from antientropy.scanned.spool import Columns, SpoolRow
+from antientropy.replicas.spool import Columns, SpoolRow
 from antientropy.stores.threads import run_blocking
 from peerkit.logs import get_logger
 from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, shield_quietly

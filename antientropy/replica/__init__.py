@@ -1,1 +1,0 @@
-"""Wraps a row store with the index and the watermarks that repair needs."""
