@@ -25,7 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core.modes import RepairMode
-from antientropy.core.tokens import TokenRange, overlapping_buckets, subtract
+from antientropy.core.tokens import TokenRange, overlapping_partitions, subtract
 from antientropy.errors import PeerMessageError
 from antientropy.limits import HISTORY_LINES_MAX, HISTORY_REPAIRS_MAX, REPAIRED_RANGES_MAX
 from antientropy.repair.membership import Membership, ReplicatedRange
@@ -275,7 +275,7 @@ def summarize_ranges(
         keyspace: The keyspace of the ranges.
         local_ranges: The ranges that this node holds.
         repaired_ranges: The history entries of all replicas, which may overlap.
-        purge_watermarks: The local purge watermark of each bucket, with shape (256,).
+        purge_watermarks: The local purge watermark of each partition, with shape (256,).
         unreachable_peers: The replicas whose history could not be fetched.
     """
     entries_by_replicas: defaultdict[tuple[str, ...], list[RepairedRange]] = defaultdict(list)
@@ -291,7 +291,7 @@ def summarize_ranges(
                 keyspace=keyspace,
                 token_range=local_range.token_range,
                 repaired_at=None if oldest_entry is None else oldest_entry.repaired_at,
-                purged_version=int(purge_watermarks[overlapping_buckets(local_range.token_range)].min()),
+                purged_version=int(purge_watermarks[overlapping_partitions(local_range.token_range)].min()),
                 differences_last=0 if oldest_entry is None else oldest_entry.differences,
                 not_asked=tuple(sorted(unreachable_peers.intersection(local_range.replicas))),
             )

@@ -38,7 +38,7 @@ TEXTS: Final = MappingProxyType(
         "antientropy_scrub_rows_read_total{keyspace}": "Rows read and verified by the scrub.",
         "antientropy_scrub_drifts_total{keyspace}": "Times the scrub found that the index did not match the rows. "
         "Should stay at 0.",
-        "antientropy_scrub_failures_total{keyspace}": "Buckets that the scrub found damaged or could not read. "
+        "antientropy_scrub_failures_total{keyspace}": "Partitions that the scrub found damaged or could not read. "
         "Should stay at 0.",
         "antientropy_scheduled_repairs_total{outcome}": "Finished scheduled repairs, by outcome.",
         "antientropy_ranges{keyspace}": "Ranges that this node repairs on a schedule.",

@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from antientropy import limits
 from antientropy.core.hashing import token_of
-from antientropy.core.tokens import BUCKET_SHIFT
+from antientropy.core.tokens import PARTITION_SHIFT
 from antientropy.errors import ScanError, StoreError
 from antientropy.limits import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, VERSION_MAX
 from antientropy.replicas.spool import Columns, SpoolRow
@@ -170,7 +170,7 @@ class ApplicationStore:
         Returns:
             A number from 0 to 255.
         """
-        return token_of(_encode_field(key)) >> BUCKET_SHIFT
+        return token_of(_encode_field(key)) >> PARTITION_SHIFT
 
 
 def reject_async_functions(store: ApplicationStore, needed: str) -> None:

@@ -12,8 +12,8 @@ A write that a signal handler has interrupted may be missing from the log. Nothi
 from an earlier snapshot, and the next comparison rebuilds the index.
 
 An open reader pins old pages of the store, so LMDB allocates new pages for every concurrent write, about 11 KiB for a
-single row. A :class:`ReplicaSnapshot` therefore keeps no reader open (see :mod:`antientropy.replicas.undo_log`). For the
-same reason, :func:`index_all_rows` scans the token range in chunks, with a short-lived reader for each chunk.
+single row. A :class:`ReplicaSnapshot` therefore keeps no reader open (see :mod:`antientropy.replicas.undo_log`). For
+the same reason, :func:`index_all_rows` scans the token range in chunks, with a short-lived reader for each chunk.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from antientropy.core.rows import Changes, RowBatch, RowDigests
 from antientropy.core.sketch import SketchBank
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import (
-    BUCKET_LEVEL,
-    BUCKET_RANGES,
     LEVEL_BITS,
+    PARTITION_LEVEL,
+    PARTITION_RANGES,
     TOKEN_MAX,
     TokenRange,
     TokenSet,
@@ -81,7 +81,7 @@ class ReplicaSnapshot:
         index: A copy of the index that matches ``reader`` and covers at least ``tokens``. The snapshot takes
             ownership of it.
         tokens: The tokens that the snapshot covers.
-        purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are hidden, as
+        purge_watermarks: One version per partition, as a uint64 array of shape (256,). Older tombstones are hidden, as
             if they had been purged.
 
     Raises:
@@ -390,7 +390,8 @@ class BaseReplica(ABC):
 
         Args:
             tokens: The tokens to summarize.
-            purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are ignored.
+            purge_watermarks: One version per partition, as a uint64 array of shape (256,). Older tombstones are
+                ignored.
 
         Returns:
             The 16-byte digest and the count of the rows in the set.
@@ -405,12 +406,13 @@ class BaseReplica(ABC):
     ) -> tuple[int, list[Root]]:
         """Compute the Merkle roots of several token ranges from one consistent state of the store.
 
-        Ranges that consist of whole buckets need no rows. For any other range, the rows near its ends are read.
+        Ranges that consist of whole partitions need no rows. For any other range, the rows near its ends are read.
         Tombstones are read only if some may have expired in the ranges.
 
         Args:
             ranges: At most 4,096 ascending, disjoint token ranges.
-            purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are ignored.
+            purge_watermarks: One version per partition, as a uint64 array of shape (256,). Older tombstones are
+                ignored.
 
         Returns:
             The hash epoch, and the root of each range in that epoch.
@@ -435,7 +437,7 @@ class BaseReplica(ABC):
 
         Args:
             tokens: The tokens to include.
-            purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are hidden.
+            purge_watermarks: One version per partition, as a uint64 array of shape (256,). Older tombstones are hidden.
 
         Returns:
             The snapshot, which the caller must close.
@@ -724,29 +726,29 @@ class Replica(BaseReplica):
         Raises:
             StoreError: A row does not match its digest, or the store cannot be read.
         """
-        for token_range in BUCKET_RANGES:
+        for token_range in PARTITION_RANGES:
             with closing(self.store.read()) as reader:
                 count_rows(reader.scrub(token_range))
 
-    def verify_bucket(self, bucket: int) -> bool:
-        """Check the index of one bucket against the digests in the store.
+    def verify_partition(self, partition: int) -> bool:
+        """Check the index of one partition against the digests in the store.
 
         Args:
-            bucket: The bucket number, from 0 to 255.
+            partition: The partition number, from 0 to 255.
 
         Returns:
-            True if the index matches the bucket's rows and the upper levels of the hash tree are consistent.
+            True if the index matches the partition's rows and the upper levels of the hash tree are consistent.
 
         Raises:
             StoreError: The store cannot be read, or the replica has been closed.
         """
-        # In a shallow tree, one leaf covers several buckets.
-        level = min(BUCKET_LEVEL, self.tree_depth)
-        token_range = node_range(level, bucket >> LEVEL_BITS * (BUCKET_LEVEL - level))
+        # In a shallow tree, one leaf covers several partitions.
+        level = min(PARTITION_LEVEL, self.tree_depth)
+        token_range = node_range(level, partition >> LEVEL_BITS * (PARTITION_LEVEL - level))
         with self.snapshot(TokenSet.of(token_range)) as snapshot:
             rebuilt_index = Index.empty(snapshot.tree.depth, snapshot.epoch)
             for rows in snapshot.digests([token_range]):
                 rebuilt_index.add_rows(rows)
             is_equal = rebuilt_index.equals(snapshot.index)
         with self._index_lock:
-            return is_equal and self._get_index().tree.is_consistent(BUCKET_LEVEL)
+            return is_equal and self._get_index().tree.is_consistent(PARTITION_LEVEL)

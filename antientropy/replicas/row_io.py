@@ -34,7 +34,7 @@ def read_rows(
         store: The store to read.
         tokens: The tokens in ascending order.
         skipped: The collection that receives the rows that are too large or invalid.
-        purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are omitted.
+        purge_watermarks: One version per partition, as a uint64 array of shape (256,). Older tombstones are omitted.
         tokens_per_batch: The maximum number of tokens in one batch.
 
     Yields:

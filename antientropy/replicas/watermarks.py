@@ -10,7 +10,7 @@ import numpy as np
 
 from antientropy.config import RepairConfig
 from antientropy.core import tombstones
-from antientropy.core.tokens import BUCKET_LEVEL, Buckets, TokenRange, node_range, overlapping_buckets
+from antientropy.core.tokens import PARTITION_LEVEL, PartitionMask, TokenRange, node_range, overlapping_partitions
 from antientropy.core.tombstones import Versions, Watermarks
 from antientropy.errors import PeerMessageError, StaleReplicaError, StoreCorruptError
 from antientropy.stores.base import RowStore
@@ -29,7 +29,7 @@ class WatermarkStore:
         self.is_initialized = False
         """True once :meth:`initialize` has run."""
         self._ledger = tombstones.RepairLedger()
-        self._stale_buckets: set[int] = set()
+        self._stale_partitions: set[int] = set()
 
     def read(self) -> Watermarks:
         """Return the watermarks that are currently stored.
@@ -46,7 +46,7 @@ class WatermarkStore:
             ) from error
 
     def initialize(self, as_of: int) -> None:
-        """Renew a new store, or the buckets that have never been confirmed. Only the first call has an effect.
+        """Renew a new store, or the partitions that have never been confirmed. Only the first call has an effect.
 
         Call this before the first session. A store that has rows but no watermarks is left unchanged, so that old rows
         can still be imported.
@@ -57,48 +57,51 @@ class WatermarkStore:
         with self._lock:
             if as_of and not self.is_initialized:
                 before = self.read()
-                buckets = ~before.is_confirmed
+                partitions = ~before.is_confirmed
                 if self._store.row_count:
-                    buckets &= before.fence > 0
-                self.renew(as_of, buckets)
+                    partitions &= before.fence > 0
+                self.renew(as_of, partitions)
             self.is_initialized = True
 
-    def renew(self, as_of: int, buckets: Buckets) -> None:
-        """Raise the fence of ``buckets``, which no session may be using, and reset the empty ones.
+    def renew(self, as_of: int, partitions: PartitionMask) -> None:
+        """Raise the fence of ``partitions``, which no session may be using, and reset the empty ones.
 
-        Other replicas purge while this one does not hold a bucket. It would otherwise be stale when it takes it over.
+        Other replicas purge while this one does not hold a partition. It would otherwise be stale when it takes it
+        over.
         """
-        if not buckets.any():
+        if not partitions.any():
             return
         with self._lock:
             before = self.read()
-            # The fence comes first, so that no old row can arrive after a bucket has been found empty.
-            fenced = before.with_fence(as_of, buckets)
+            # The fence comes first, so that no old row can arrive after a partition has been found empty.
+            fenced = before.with_fence(as_of, partitions)
             self._save(before, fenced)
-            is_empty = buckets & (fenced.is_confirmed | (fenced.repaired < fenced.fence))
+            is_empty = partitions & (fenced.is_confirmed | (fenced.repaired < fenced.fence))
             if self._store.row_count and is_empty.any():
                 with closing(self._store.read()) as reader:
-                    for bucket in np.flatnonzero(is_empty).tolist():
-                        is_empty[bucket] = not any(map(len, reader.digests([node_range(BUCKET_LEVEL, bucket)])))
-            self._ledger.withdraw(buckets)
+                    for partition in np.flatnonzero(is_empty).tolist():
+                        is_empty[partition] = not any(
+                            map(len, reader.digests([node_range(PARTITION_LEVEL, partition)]))
+                        )
+            self._ledger.withdraw(partitions)
             self._save(fenced, fenced.with_empty(is_empty))
 
-    def inherit(self, sponsors: Sequence[Watermarks], buckets: Buckets) -> None:
-        """Reset the empty, closed ``buckets`` to the fences and purges of the replicas that hold them."""
+    def inherit(self, sponsors: Sequence[Watermarks], partitions: PartitionMask) -> None:
+        """Reset the empty, closed ``partitions`` to the fences and purges of the replicas that hold them."""
         with self._lock:
             # Nothing that is known about an earlier tenure applies to the rows that will arrive now.
-            self._ledger.withdraw(buckets)
-            self._stale_buckets.difference_update(np.flatnonzero(buckets).tolist())
+            self._ledger.withdraw(partitions)
+            self._stale_partitions.difference_update(np.flatnonzero(partitions).tolist())
             before = self.read()
-            self._save(before, before.with_inherited(sponsors, buckets))
+            self._save(before, before.with_inherited(sponsors, partitions))
 
-    def pardon(self, purged: Versions, buckets: Buckets) -> None:
-        """End the staleness of ``buckets``, which no session may be using, toward the purge watermarks ``purged``."""
+    def pardon(self, purged: Versions, partitions: PartitionMask) -> None:
+        """End the staleness of ``partitions``, which no session may be using, toward the watermarks ``purged``."""
         with self._lock:
-            self._ledger.withdraw(buckets)
-            self._stale_buckets.difference_update(np.flatnonzero(buckets).tolist())
+            self._ledger.withdraw(partitions)
+            self._stale_partitions.difference_update(np.flatnonzero(partitions).tolist())
             before = self.read()
-            self._save(before, before.with_pardon(purged, buckets).with_purge(purged, buckets))
+            self._save(before, before.with_pardon(purged, partitions).with_purge(purged, partitions))
 
     def lower_future_fences(self, version_max: int, as_of: int) -> bool:
         """Lower the write fences that were set by a clock that ran ahead.
@@ -137,9 +140,9 @@ class WatermarkStore:
             before = self.read()
             if not (ranges and as_of):
                 return before
-            after = before.with_fence(as_of, np.any([overlapping_buckets(part) for part in ranges], axis=0))
+            after = before.with_fence(as_of, np.any([overlapping_partitions(part) for part in ranges], axis=0))
             self._save(before, after)
-            self._ledger.join(repair, np.any([tombstones.whole_buckets(part) for part in ranges], axis=0), as_of)
+            self._ledger.join(repair, np.any([tombstones.whole_partitions(part) for part in ranges], axis=0), as_of)
             return after
 
     def confirm(self, repair: int, confirmations: Sequence[tombstones.Confirmation]) -> None:
@@ -157,36 +160,37 @@ class WatermarkStore:
                 after = self._ledger.confirm(after, repair, confirmation, purge=has_tombstones)
             self._save(before, after)
 
-    def admit(self, peer: Watermarks, buckets: Buckets, *, local: str, remote: str) -> None:
+    def admit(self, peer: Watermarks, partitions: PartitionMask, *, local: str, remote: str) -> None:
         """Check that this replica may exchange rows with another one, and durably adopt that replica's watermarks.
 
-        Both sides call this under their lease on ``buckets`` and before the first row, each with the result of the
+        Both sides call this under their lease on ``partitions`` and before the first row, each with the result of the
         other's :meth:`read`. A side whose check fails still sends its watermarks, so that the stale side learns of it.
 
         Args:
             peer: The watermarks of the other replica.
-            buckets: The buckets whose rows will be exchanged.
+            partitions: The partitions whose rows will be exchanged.
             local: The endpoint of this replica.
             remote: The endpoint of the other replica.
 
         Raises:
-            StaleReplicaError: One side is stale. If it is this one, :meth:`take_stale_buckets` returns the buckets.
+            StaleReplicaError: One side is stale. If it is this one, :meth:`take_stale_partitions` returns the
+                partitions.
         """
         with self._lock:
             before = self.read()
-            self._check_local(before, {remote: peer}, buckets, local)
-            if error := find_stale_error(remote, peer, {local: before}, buckets):
+            self._check_local(before, {remote: peer}, partitions, local)
+            if error := find_stale_error(remote, peer, {local: before}, partitions):
                 raise error
-            self._save(before, before.with_admitted(tombstones.combine([before, peer], buckets), buckets))
+            self._save(before, before.with_admitted(tombstones.combine([before, peer], partitions), partitions))
 
     def admit_session(
-        self, peers: Mapping[str, Watermarks], buckets: Buckets, *, local: str, preview: bool
+        self, peers: Mapping[str, Watermarks], partitions: PartitionMask, *, local: str, preview: bool
     ) -> Watermarks:
         """Do what :meth:`admit` does, with all peers of a session that are not stale. The caller rejects the others.
 
         Args:
             peers: The watermarks of the other replicas, by endpoint.
-            buckets: The buckets of the session.
+            partitions: The partitions of the session.
             local: The endpoint of this replica.
             preview: Whether no rows will be exchanged, in which case nothing is saved.
 
@@ -198,24 +202,26 @@ class WatermarkStore:
         """
         with self._lock:
             before = self.read()
-            shared = tombstones.combine([before, *peers.values()], buckets)
-            self._check_local(before, peers, buckets, local)
+            shared = tombstones.combine([before, *peers.values()], partitions)
+            self._check_local(before, peers, partitions, local)
             if not preview:
-                self._save(before, before.with_admitted(shared, buckets))
+                self._save(before, before.with_admitted(shared, partitions))
             return shared
 
-    def _check_local(self, own: Watermarks, peers: Mapping[str, Watermarks], buckets: Buckets, local: str) -> None:
-        if error := find_stale_error(local, own, peers, buckets):
+    def _check_local(
+        self, own: Watermarks, peers: Mapping[str, Watermarks], partitions: PartitionMask, local: str
+    ) -> None:
+        if error := find_stale_error(local, own, peers, partitions):
             for peer in peers.values():
-                self._stale_buckets.update(np.flatnonzero(own.find_stale_buckets(peer, buckets)).tolist())
+                self._stale_partitions.update(np.flatnonzero(own.find_stale_partitions(peer, partitions)).tolist())
             raise error
 
-    def take_stale_buckets(self) -> set[int]:
-        """Return the buckets that have been found stale since the last call. This method does not block."""
+    def take_stale_partitions(self) -> set[int]:
+        """Return the partitions that have been found stale since the last call. This method does not block."""
         # The set must stay the same object, because a worker thread may be about to add to it.
-        buckets = self._stale_buckets.copy()
-        self._stale_buckets -= buckets
-        return buckets
+        partitions = self._stale_partitions.copy()
+        self._stale_partitions -= partitions
+        return partitions
 
     def _save(self, before: Watermarks, after: Watermarks) -> None:
         """Store the changes in an order in which a crash leaves no watermark that promises too much."""
@@ -231,17 +237,17 @@ class WatermarkStore:
         if not np.array_equal(before, after):
             self._store.write_metadata(name, tombstones.encode_versions(after))
 
-    def _write_confirmed(self, before: Buckets, after: Buckets) -> None:
+    def _write_confirmed(self, before: PartitionMask, after: PartitionMask) -> None:
         if not np.array_equal(before, after):
             self._store.write_metadata(tombstones.CONFIRMED_KEY, after.tobytes())
 
 
 def find_stale_error(
-    endpoint: str, watermarks: Watermarks, others: Mapping[str, Watermarks], buckets: Buckets
+    endpoint: str, watermarks: Watermarks, others: Mapping[str, Watermarks], partitions: PartitionMask
 ) -> StaleReplicaError | None:
-    """Return the error for the replica at ``endpoint`` if one of ``others`` makes it stale in ``buckets``."""
+    """Return the error for the replica at ``endpoint`` if one of ``others`` makes it stale in ``partitions``."""
     for other_endpoint, other in others.items():
-        if watermarks.find_stale_buckets(other, buckets).any():
+        if watermarks.find_stale_partitions(other, partitions).any():
             return StaleReplicaError(endpoint, other_endpoint)
     return None
 

@@ -1,4 +1,4 @@
-"""The watermarks and closed buckets that a store enforces on writes, decoded from its metadata."""
+"""The watermarks and closed partitions that a store enforces on writes, decoded from its metadata."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core.tokens import BUCKET_SHIFT, BUCKETS
+from antientropy.core.tokens import PARTITION_SHIFT, PARTITIONS
 from antientropy.core.tombstones import (
     PURGE_WATERMARK_KEY,
     WRITE_FENCE_KEY,
@@ -18,15 +18,16 @@ from antientropy.core.tombstones import (
 )
 from antientropy.errors import StoreError
 
-CLOSED_BUCKETS_KEY: Final = "closed"
-"""The metadata entry that lists the buckets in which a store accepts only repair writes.
+CLOSED_PARTITIONS_KEY: Final = "closed"
+"""The metadata entry that lists the partitions in which a store accepts only repair writes.
 
-Its value is ``np.packbits(mask).tobytes()`` for a boolean mask of shape (256,). Without the entry, no bucket is closed.
+Its value is ``np.packbits(mask).tobytes()`` for a boolean mask of shape (256,). Without the entry, no partition is
+closed.
 """
 
 
 class EnforcedWatermarks:
-    """The write fence, the purge watermarks and the closed buckets that a store enforces, decoded from its metadata.
+    """The write fence, the purge watermarks and the closed partitions that a store enforces, decoded from its metadata.
 
     Instances are immutable. A store creates one when it opens, and replaces it with the result of
     :meth:`with_metadata` whenever it writes metadata.
@@ -36,26 +37,26 @@ class EnforcedWatermarks:
             default describes a new store.
 
     Attributes:
-        purge_watermarks: The purge watermark of each bucket. Shape (256,), dtype uint64. Do not modify it.
-        closed_buckets: The buckets that accept only repair writes. Shape (256,), dtype bool. Do not modify it.
+        purge_watermarks: The purge watermark of each partition. Shape (256,), dtype uint64. Do not modify it.
+        closed_partitions: The partitions that accept only repair writes. Shape (256,), dtype bool. Do not modify it.
 
     Raises:
         StoreError: A stored watermark cannot be decoded.
     """
 
     def __init__(self, read_metadata: Callable[[str], bytes | None] = lambda _: None) -> None:
-        names = (WRITE_FENCE_KEY, PURGE_WATERMARK_KEY, CLOSED_BUCKETS_KEY)
+        names = (WRITE_FENCE_KEY, PURGE_WATERMARK_KEY, CLOSED_PARTITIONS_KEY)
         self._metadata = {name: read_metadata(name) for name in names}
         try:
-            self.closed_buckets: Final = _decode_closed_buckets(self._metadata[CLOSED_BUCKETS_KEY])
+            self.closed_partitions: Final = _decode_closed_partitions(self._metadata[CLOSED_PARTITIONS_KEY])
             fence = decode_versions(self._metadata[WRITE_FENCE_KEY])
             self.purge_watermarks: Final = decode_versions(self._metadata[PURGE_WATERMARK_KEY])
         except ValueError as error:
             raise StoreError(f"cannot decode the watermark metadata: {error}") from error
         # Lists are faster than arrays for the single lookup that each row needs.
-        self._closed_by_bucket: list[bool] = self.closed_buckets.tolist()
-        self._purge_by_bucket: list[int] = self.purge_watermarks.tolist()
-        self._fence_by_bucket: list[int] = merge_versions(self.purge_watermarks, fence).tolist()
+        self._closed_by_partition: list[bool] = self.closed_partitions.tolist()
+        self._purge_by_partition: list[int] = self.purge_watermarks.tolist()
+        self._fence_by_partition: list[int] = merge_versions(self.purge_watermarks, fence).tolist()
 
     def with_metadata(self, name: str, value: bytes) -> EnforcedWatermarks:
         """Return the watermarks that apply once a metadata entry has been written.
@@ -80,24 +81,24 @@ class EnforcedWatermarks:
 
     def get_write_fence(self, token: int) -> int:
         """Return the lowest version of a non-repair write: the higher of the write fence and the purge watermark."""
-        return self._fence_by_bucket[token >> BUCKET_SHIFT]
+        return self._fence_by_partition[token >> PARTITION_SHIFT]
 
     def is_fenced(self, token: int, version: int) -> bool:
         """Return True if a new write is too old to be stored."""
-        return version < self._fence_by_bucket[token >> BUCKET_SHIFT]
+        return version < self._fence_by_partition[token >> PARTITION_SHIFT]
 
     def is_closed(self, token: int) -> bool:
-        """Return True if the token's bucket rejects all non-repair writes."""
-        return self._closed_by_bucket[token >> BUCKET_SHIFT]
+        """Return True if the token's partition rejects all non-repair writes."""
+        return self._closed_by_partition[token >> PARTITION_SHIFT]
 
     def is_expired(self, token: int, version: int) -> bool:
-        """Return True if a tombstone is below the purge watermark of its bucket, so that it may be purged."""
-        return version < self._purge_by_bucket[token >> BUCKET_SHIFT]
+        """Return True if a tombstone is below the purge watermark of its partition, so that it may be purged."""
+        return version < self._purge_by_partition[token >> PARTITION_SHIFT]
 
 
-def _decode_closed_buckets(data: bytes | None) -> NDArray[np.bool_]:
+def _decode_closed_partitions(data: bytes | None) -> NDArray[np.bool_]:
     if data is None:
-        return np.zeros(BUCKETS, np.bool_)
-    if len(data) != BUCKETS // 8:
-        raise ValueError(f"invalid mask of closed buckets: expected {BUCKETS // 8} bytes, got {len(data)}")
+        return np.zeros(PARTITIONS, np.bool_)
+    if len(data) != PARTITIONS // 8:
+        raise ValueError(f"invalid mask of closed partitions: expected {PARTITIONS // 8} bytes, got {len(data)}")
     return np.unpackbits(np.frombuffer(data, np.uint8)).astype(np.bool_)

@@ -3,13 +3,13 @@
 isort:skip_file
 The protocol that replicas use to repair each other. It is served on the peer listener.
 
-Every byte other than the keys and values of rows is overhead. To minimize it, columns are packed into `bytes` fields,
-default values are omitted, the coordinator chooses the session ID, and the comparison that finds both sides equal
-also closes the session.
+Every byte other than the keys and values of rows is overhead. To minimize it, columns are packed into `bytes`
+fields, default values are omitted, the coordinator chooses the session ID, and the comparison that finds both sides
+equal also closes the session.
 
 A packed column of n unsigned integers consists of a header byte, a base value of b bytes, and n entries of w bytes.
 The header holds b in its upper 4 bits and w in its lower 4 bits. Each entry is a value minus the base. Integers are
-little-endian, and digests are 16 big-endian bytes. A bucket is 1/256 of the token space.
+little-endian, and digests are 16 big-endian bytes. A partition is 1/256 of the token space.
 """
 
 from collections import abc as _abc
@@ -30,9 +30,9 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class Watermarks(_message.Message):
-    """The watermarks that decide whether two replicas may exchange rows. Each field has one version for each bucket of the
-    range in question, except its gaps. It is a packed column or, if all are equal, the byte 255 followed by one version
-    as in ValidateRequest. If it is empty, all are 0.
+    """The watermarks that decide whether two replicas may exchange rows. Each field has one version for each partition of
+    the range in question, except its gaps. It is a packed column or, if all are equal, the byte 255 followed by one
+    version as in ValidateRequest. If it is empty, all are 0.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -245,7 +245,7 @@ class ValidateResponse(_message.Message):
         CONFIRMED_VERSION_FIELD_NUMBER: _builtins.int
         outcome: Global___ValidateResponse.Outcome.ValueType
         confirmed_version: _builtins.bytes
-        """The version up to which the participant has been confirmed in all whole buckets of the range."""
+        """The version up to which the participant has been confirmed in all whole partitions of the range."""
         def __init__(
             self,
             *,
@@ -395,7 +395,7 @@ class CompareRequest(_message.Message):
     preview: _builtins.bool
     """Whether no rows will be streamed, so that the participant checks the watermarks but does not save them."""
     gaps: _builtins.bytes
-    """The buckets within the range that are not part of the session, as a little-endian bit mask of at most 32 bytes.
+    """The partitions within the range that are not part of the session, as a little-endian bit mask of at most 32 bytes.
     Nothing in a gap is leased, compared or streamed, and `watermarks` has no entries for it.
     """
     @_builtins.property
@@ -851,10 +851,10 @@ class CopyRequest(_message.Message):
     WATERMARKS_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     receiver: _builtins.str
-    """The endpoint of the caller, which must be a replica of each bucket."""
+    """The endpoint of the caller, which must be a replica of each partition."""
     @_builtins.property
     def row_counts(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """The requested buckets, with the number of rows that the receiver has in each."""
+        """The requested partitions, with the number of rows that the receiver has in each."""
 
     @_builtins.property
     def watermarks(self) -> Global___Watermarks:
@@ -911,7 +911,9 @@ class CopyResponse(_message.Message):
 
     @_builtins.property
     def row_counts(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """The buckets that will be sent, with the number of rows that the source has in each. The receiver has less than half."""
+        """The partitions that will be sent, with the number of rows that the source has in each. The receiver has less than
+        half.
+        """
 
     @_builtins.property
     def rows(self) -> Global___RowColumns: ...

@@ -163,7 +163,7 @@ class RepairPeerServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Copy(self, request, context):
-        """Returns all current rows of whole buckets, in token order. It needs no session.
+        """Returns all current rows of whole partitions, in token order. It needs no session.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -191,7 +191,8 @@ class RepairPeerServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Close(self, request, context):
-        """Releases the snapshot and the lease of a session, or the turn of the scan with this ID. An unknown ID is not an error.
+        """Releases the snapshot and the lease of a session, or the turn of the scan with this ID. An unknown ID is not an
+        error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -3,13 +3,13 @@
 isort:skip_file
 The protocol that replicas use to repair each other. It is served on the peer listener.
 
-Every byte other than the keys and values of rows is overhead. To minimize it, columns are packed into `bytes` fields,
-default values are omitted, the coordinator chooses the session ID, and the comparison that finds both sides equal
-also closes the session.
+Every byte other than the keys and values of rows is overhead. To minimize it, columns are packed into `bytes`
+fields, default values are omitted, the coordinator chooses the session ID, and the comparison that finds both sides
+equal also closes the session.
 
 A packed column of n unsigned integers consists of a header byte, a base value of b bytes, and n entries of w bytes.
 The header holds b in its upper 4 bits and w in its lower 4 bits. Each entry is a value minus the base. Integers are
-little-endian, and digests are 16 big-endian bytes. A bucket is 1/256 of the token space.
+little-endian, and digests are 16 big-endian bytes. A partition is 1/256 of the token space.
 """
 
 from antientropy.v1 import repair_pb2 as _repair_pb2
@@ -61,7 +61,7 @@ class RepairPeerServiceStub:
     Send: _grpc.UnaryStreamMultiCallable[_repair_pb2.SendRequest, _repair_pb2.SendResponse]
     """Makes the participant stream rows directly to a third replica. It reports its progress during a long transfer."""
     Copy: _grpc.UnaryStreamMultiCallable[_repair_pb2.CopyRequest, _repair_pb2.CopyResponse]
-    """Returns all current rows of whole buckets, in token order. It needs no session."""
+    """Returns all current rows of whole partitions, in token order. It needs no session."""
     Measure: _grpc.UnaryUnaryMultiCallable[_repair_pb2.MeasureRequest, _repair_pb2.MeasureResponse]
     """Returns the count and size of the rows at the given tokens, so that a preview does not have to fetch them."""
     Recall: _grpc.UnaryUnaryMultiCallable[_repair_pb2.RecallRequest, _repair_pb2.RecallResponse]
@@ -69,7 +69,9 @@ class RepairPeerServiceStub:
     Heartbeat: _grpc.UnaryUnaryMultiCallable[_repair_pb2.HeartbeatRequest, _repair_pb2.HeartbeatResponse]
     """Renews the lease of a session."""
     Close: _grpc.UnaryUnaryMultiCallable[_repair_pb2.CloseRequest, _repair_pb2.CloseResponse]
-    """Releases the snapshot and the lease of a session, or the turn of the scan with this ID. An unknown ID is not an error."""
+    """Releases the snapshot and the lease of a session, or the turn of the scan with this ID. An unknown ID is not an
+    error.
+    """
 
 @_typing.type_check_only
 class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
@@ -95,7 +97,7 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     Send: _aio.UnaryStreamMultiCallable[_repair_pb2.SendRequest, _repair_pb2.SendResponse]  # type: ignore[assignment]
     """Makes the participant stream rows directly to a third replica. It reports its progress during a long transfer."""
     Copy: _aio.UnaryStreamMultiCallable[_repair_pb2.CopyRequest, _repair_pb2.CopyResponse]  # type: ignore[assignment]
-    """Returns all current rows of whole buckets, in token order. It needs no session."""
+    """Returns all current rows of whole partitions, in token order. It needs no session."""
     Measure: _aio.UnaryUnaryMultiCallable[_repair_pb2.MeasureRequest, _repair_pb2.MeasureResponse]  # type: ignore[assignment]
     """Returns the count and size of the rows at the given tokens, so that a preview does not have to fetch them."""
     Recall: _aio.UnaryUnaryMultiCallable[_repair_pb2.RecallRequest, _repair_pb2.RecallResponse]  # type: ignore[assignment]
@@ -103,7 +105,9 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     Heartbeat: _aio.UnaryUnaryMultiCallable[_repair_pb2.HeartbeatRequest, _repair_pb2.HeartbeatResponse]  # type: ignore[assignment]
     """Renews the lease of a session."""
     Close: _aio.UnaryUnaryMultiCallable[_repair_pb2.CloseRequest, _repair_pb2.CloseResponse]  # type: ignore[assignment]
-    """Releases the snapshot and the lease of a session, or the turn of the scan with this ID. An unknown ID is not an error."""
+    """Releases the snapshot and the lease of a session, or the turn of the scan with this ID. An unknown ID is not an
+    error.
+    """
 
 class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -180,7 +184,7 @@ class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repair_pb2.CopyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_repair_pb2.CopyResponse], _abc.AsyncIterator[_repair_pb2.CopyResponse]]:
-        """Returns all current rows of whole buckets, in token order. It needs no session."""
+        """Returns all current rows of whole partitions, in token order. It needs no session."""
 
     @_abc_1.abstractmethod
     def Measure(
@@ -212,6 +216,8 @@ class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repair_pb2.CloseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repair_pb2.CloseResponse, _abc.Awaitable[_repair_pb2.CloseResponse]]:
-        """Releases the snapshot and the lease of a session, or the turn of the scan with this ID. An unknown ID is not an error."""
+        """Releases the snapshot and the lease of a session, or the turn of the scan with this ID. An unknown ID is not an
+        error.
+        """
 
 def add_RepairPeerServiceServicer_to_server(servicer: RepairPeerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

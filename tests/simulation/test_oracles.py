@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from antientropy import MemoryRowStore, TokenRange
-from antientropy.core.tokens import Buckets, TokenSet
+from antientropy.core.tokens import PartitionMask, TokenSet
 from antientropy.core.tombstones import Watermarks
 from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.session import RepairSession
@@ -229,8 +229,8 @@ def test_session_that_treats_the_span_as_its_range_is_detected(monkeypatch: pyte
 def test_watermarks_that_are_adopted_in_gaps_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     admit = WatermarkStore.admit_session
 
-    def admit_span(store: WatermarkStore, peers: Any, buckets: Buckets, **options: Any) -> Watermarks:
-        span = np.logical_or.accumulate(buckets) & np.logical_or.accumulate(buckets[::-1])[::-1]
+    def admit_span(store: WatermarkStore, peers: Any, partitions: PartitionMask, **options: Any) -> Watermarks:
+        span = np.logical_or.accumulate(partitions) & np.logical_or.accumulate(partitions[::-1])[::-1]
         return admit(store, peers, span, **options)
 
     monkeypatch.setattr(WatermarkStore, "admit_session", admit_span)

@@ -1,7 +1,7 @@
 """A step-by-step model of replicas that write, delete, repair, purge, crash and lose their disks.
 
 The model applies the rules in ``antientropy.core.tombstones`` to simulated stores, messages and sessions, without I/O.
-Two sessions can run concurrently, over all keys or over a part of a bucket, and either may be a bulk copy.
+Two sessions can run concurrently, over all keys or over a part of a partition, and either may be a bulk copy.
 A history is a list of integers, each of which selects one of the enabled steps. Subclass :class:`Rules` to plant a bug.
 """
 
@@ -15,7 +15,7 @@ from typing import Any, Final
 import numpy as np
 
 from antientropy.core import tombstones
-from antientropy.core.tokens import BUCKETS, TOKEN_MAX, Buckets, TokenRange, overlapping_buckets
+from antientropy.core.tokens import PARTITIONS, TOKEN_MAX, PartitionMask, TokenRange, overlapping_partitions
 from antientropy.core.tombstones import Confirmation, RepairLedger, Versions, Watermarks
 
 RowState = tuple[int, bool]
@@ -24,15 +24,15 @@ Rows = dict[str, RowState]
 Step = tuple[Any, ...]
 """A method of the model, followed by its arguments."""
 
-#: The token of each key. Two keys share a bucket, and the third is in another.
+#: The token of each key. Two keys share a partition, and the third is in another.
 TOKENS: Final = {"a": 5, "b": 9, "c": 2**63}
-EVERY_BUCKET: Final = np.ones(BUCKETS, np.bool_)
+EVERY_PARTITION: Final = np.ones(PARTITIONS, np.bool_)
 FULL: Final = TokenRange.full()
-#: The ranges of sessions. The last two cut the bucket that two keys share.
+#: The ranges of sessions. The last two cut the partition that two keys share.
 RANGES: Final = (FULL, TokenRange(0, 7), TokenRange(8, TOKEN_MAX))
 
 
-def bucket_of(key: str) -> int:
+def partition_of(key: str) -> int:
     return TOKENS[key] >> 56
 
 
@@ -95,14 +95,14 @@ class Rules:
     """The rule for stale replicas. If False, a new replica learns of a purge only from a confirmation."""
     lowers_unconfirmed_watermark = True
     """The rule for stale replicas. If False, a new replica vouches for the rows of whoever fills it."""
-    renews_empty_buckets = True
-    """If False, a bucket keeps its watermarks while the node does not replicate it."""
+    renews_empty_partitions = True
+    """If False, a partition keeps its watermarks while the node does not replicate it."""
     pushes_need_their_session = True
     """Step 2."""
     confirms_all_at_once = True
     """Step 3. If False, a replica whose rows match the coordinator's records the repair immediately."""
-    confirms_whole_buckets = True
-    """Step 3. If False, the repair of a part of a bucket confirms all of it."""
+    confirms_whole_partitions = True
+    """Step 3. If False, the repair of a part of a partition confirms all of it."""
     restart_clears_ledger = True
     """Step 3. If False, a repair that a replica joined before a restart is confirmed afterward."""
     stale_replica_ignores_confirmation = True
@@ -145,8 +145,8 @@ class Session:
     """Only the invariant checks use it."""
 
     @property
-    def buckets(self) -> Buckets:
-        return overlapping_buckets(self.token_range)
+    def partitions(self) -> PartitionMask:
+        return overlapping_partitions(self.token_range)
 
 
 class Model:
@@ -304,11 +304,11 @@ class Model:
         replica.alive = True
         self.renew(replica, ~replica.watermarks.is_confirmed & ((replica.watermarks.fence > 0) | (not replica.rows)))
 
-    def renew(self, replica: Replica, buckets: Buckets) -> None:
-        is_empty = buckets.copy()
-        is_empty[[bucket_of(key) for key in replica.rows]] = False
-        replica.watermarks = replica.watermarks.with_fence(self.as_of(), buckets).with_empty(is_empty)
-        replica.ledger.withdraw(buckets)
+    def renew(self, replica: Replica, partitions: PartitionMask) -> None:
+        is_empty = partitions.copy()
+        is_empty[[partition_of(key) for key in replica.rows]] = False
+        replica.watermarks = replica.watermarks.with_fence(self.as_of(), partitions).with_empty(is_empty)
+        replica.ledger.withdraw(partitions)
 
     def back_up(self, name: str) -> None:
         replica = self.replicas[name]
@@ -360,8 +360,8 @@ class Model:
         replica = self.replicas[name]
         replica.leases = {}
         replica.was_away = bool(replica.rows)
-        if self.rules.renews_empty_buckets:
-            self.renew(replica, EVERY_BUCKET)
+        if self.rules.renews_empty_partitions:
+            self.renew(replica, EVERY_PARTITION)
         self.members.add(name)
 
     def _abort_sessions(self) -> None:
@@ -429,16 +429,16 @@ class Model:
             getattr(self, step)(session, self.replicas[name])
 
     def get_confirmed_range(self, session: Session) -> TokenRange:
-        return session.token_range if self.rules.confirms_whole_buckets else FULL
+        return session.token_range if self.rules.confirms_whole_partitions else FULL
 
     def join_repair(self, session: Session, replica: Replica) -> None:
         token_range = self.get_confirmed_range(session)
         if session.as_of:
-            replica.watermarks = replica.watermarks.with_fence(session.as_of, session.buckets)
-            replica.ledger.join(session.number, tombstones.whole_buckets(token_range), session.as_of)
+            replica.watermarks = replica.watermarks.with_fence(session.as_of, session.partitions)
+            replica.ledger.join(session.number, tombstones.whole_partitions(token_range), session.as_of)
         watermarks = replica.watermarks
         if not self.rules.purge_needs_confirmed_watermarks:
-            watermarks = replace(watermarks, is_confirmed=EVERY_BUCKET)
+            watermarks = replace(watermarks, is_confirmed=EVERY_PARTITION)
         if self.rules.purges_below_earlier_repair:
             session.purge_version = min(session.purge_version, watermarks.get_confirmed_version(token_range))
 
@@ -448,7 +448,7 @@ class Model:
 
     def read_root(self, session: Session, replica: Replica) -> None:
         self.report(session, replica)
-        pair = tombstones.combine([session.reported[session.coordinator], replica.watermarks], session.buckets)
+        pair = tombstones.combine([session.reported[session.coordinator], replica.watermarks], session.partitions)
         root = self.read_rows(session, replica.rows, pair.purge_watermarks)
         if replica.name == session.coordinator:
             session.root = root
@@ -458,8 +458,10 @@ class Model:
 
     def compare_roots(self, session: Session, coordinator: Replica) -> None:
         """Go straight to the confirmation, unless a root differs or a replica is stale."""
-        session.shared = tombstones.combine(session.reported.values(), session.buckets)
-        if any(one.find_stale_buckets(session.shared, session.buckets).any() for one in session.reported.values()):
+        session.shared = tombstones.combine(session.reported.values(), session.partitions)
+        if any(
+            one.find_stale_partitions(session.shared, session.partitions).any() for one in session.reported.values()
+        ):
             session.is_equal = False
         if session.is_equal:
             self.counts["confirmed without a session"] += bool(session.as_of)
@@ -478,13 +480,13 @@ class Model:
     def admit(self, session: Session, replica: Replica, shared: Watermarks) -> bool:
         """Apply the rule for stale replicas to `replica`. If it is stale, end the session and return False."""
         before = replica.watermarks
-        if self.rules.rejects_stale_replicas and before.find_stale_buckets(shared, session.buckets).any():
+        if self.rules.rejects_stale_replicas and before.find_stale_partitions(shared, session.partitions).any():
             if not replica.was_away:
                 raise HealthyReplicaRejectedError(replica.name)
             self.counts["stale replica rejected"] += 1
             self.session = None
             return False
-        after = before.with_admitted(shared, session.buckets)
+        after = before.with_admitted(shared, session.partitions)
         if not self.rules.lowers_unconfirmed_watermark:
             after = replace(after, repaired=before.repaired)
         if not self.rules.adopts_purge_before_rows:
@@ -498,8 +500,8 @@ class Model:
         if replica.name != session.coordinator:
             self.lease(session, replica)
         [peer] = [watermarks for name, watermarks in session.reported.items() if name != replica.name]
-        session.shared = tombstones.combine([replica.watermarks, peer], session.buckets)
-        if self.rules.rejects_stale_replicas and peer.find_stale_buckets(session.shared, session.buckets).any():
+        session.shared = tombstones.combine([replica.watermarks, peer], session.partitions)
+        if self.rules.rejects_stale_replicas and peer.find_stale_partitions(session.shared, session.partitions).any():
             self.session = None
         else:
             self.admit(session, replica, session.shared)
@@ -507,14 +509,14 @@ class Model:
     def open_snapshot(self, session: Session, replica: Replica) -> None:
         self.lease(session, replica)
         if replica.name == session.coordinator:
-            session.shared = tombstones.combine(session.reported.values(), session.buckets)
-        if self.admit(session, replica, tombstones.combine([replica.watermarks, session.shared], session.buckets)):
+            session.shared = tombstones.combine(session.reported.values(), session.partitions)
+        if self.admit(session, replica, tombstones.combine([replica.watermarks, session.shared], session.partitions)):
             self.report(session, replica)
             session.snapshots[replica.name] = dict(replica.rows)
 
     def plan(self, session: Session, coordinator: Replica) -> None:
         self.report(session, coordinator)
-        is_outdated = not all(one.is_within(session.shared, session.buckets) for one in session.reported.values())
+        is_outdated = not all(one.is_within(session.shared, session.partitions) for one in session.reported.values())
         if is_outdated and self.rules.rejects_stale_replicas:
             self.start_comparison(session)
             return
@@ -540,7 +542,7 @@ class Model:
             key: (version, deleted)
             for key, (version, deleted) in rows.items()
             if session.token_range.contains(TOKENS[key])
-            and not (self.rules.hides_expired_tombstones and deleted and version < watermarks[bucket_of(key)])
+            and not (self.rules.hides_expired_tombstones and deleted and version < watermarks[partition_of(key)])
         }
 
     def push(self, session: Session, number: str) -> None:
@@ -572,7 +574,7 @@ class Model:
         replica = self.replicas[name]
         before, purged = replica.watermarks, session.shared.purge_watermarks
         if not self.rules.stale_replica_ignores_confirmation:
-            before = before.with_pardon(purged, session.buckets)
+            before = before.with_pardon(purged, session.partitions)
         confirmation = Confirmation(self.get_confirmed_range(session), session.purge_version, purged)
         has_tombstones = any(deleted for _, deleted in replica.rows.values())
         after = replica.ledger.confirm(before, session.number, confirmation, purge=has_tombstones)
@@ -597,12 +599,12 @@ class Model:
         if self.rules.purge_waits_for_sessions:
             replica.leases = {}  # They have expired by the time that the purge runs.
         for key, (version, deleted) in replica.rows.items():
-            if deleted and version < replica.pending_purge[bucket_of(key)]:
+            if deleted and version < replica.pending_purge[partition_of(key)]:
                 del replica.rows[key]
                 self.counts["purged"] += 1
                 return
         if not self.rules.records_before_purge:
-            replica.watermarks = replica.watermarks.with_purge(replica.pending_purge, EVERY_BUCKET)
+            replica.watermarks = replica.watermarks.with_purge(replica.pending_purge, EVERY_PARTITION)
         replica.pending_purge = tombstones.zero_versions()
 
     # --- Invariant checks ---
@@ -628,9 +630,11 @@ class Model:
         for write in self.delayed_writes:
             self.receive_write(*write)
         self.check()
-        shared = tombstones.combine([replica.watermarks for replica in self.replicas.values()], EVERY_BUCKET)
+        shared = tombstones.combine([replica.watermarks for replica in self.replicas.values()], EVERY_PARTITION)
         stale_replicas = [
-            name for name, one in self.replicas.items() if one.watermarks.find_stale_buckets(shared, EVERY_BUCKET).any()
+            name
+            for name, one in self.replicas.items()
+            if one.watermarks.find_stale_partitions(shared, EVERY_PARTITION).any()
         ]
         if healthy_replicas := [name for name in stale_replicas if not self.replicas[name].was_away]:
             raise HealthyReplicaRejectedError(*healthy_replicas)

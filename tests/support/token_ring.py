@@ -35,8 +35,8 @@ CONFIG = RepairConfig(
     version_time=lambda version: version / 1e6,
     purge_interval_seconds=3_600.0,  # The tests purge explicitly.
 )
-BUCKET_END_BITS = 2**56 - 1
-"""The bits that move a token to the end of its bucket."""
+PARTITION_END_BITS = 2**56 - 1
+"""The bits that move a token to the end of its partition."""
 
 
 def make_keys(first: int, stop: int) -> list[bytes]:
@@ -107,7 +107,7 @@ class TokenRing:
         endpoints = [f"n{len(self.stores) + number}:1" for number in range(count)]
         for endpoint in endpoints:
             self.tokens[endpoint] = [
-                token_of(f"{endpoint}/{n}".encode()) | BUCKET_END_BITS for n in range(self._tokens_per_node)
+                token_of(f"{endpoint}/{n}".encode()) | PARTITION_END_BITS for n in range(self._tokens_per_node)
             ]
             self.stores[endpoint] = MemoryRowStore()
             self.views[endpoint] = View(endpoint, lambda peer: peer in self.services)

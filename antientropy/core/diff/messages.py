@@ -19,7 +19,7 @@ from antientropy.core.index import Page
 from antientropy.core.merkle import FAN_OUT
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import U64, Indices, Symbols, encode_column, symbol_bytes
-from antientropy.core.tokens import BUCKET_BITS, LEVEL_BITS, TOKEN_MAX
+from antientropy.core.tokens import LEVEL_BITS, PARTITION_BITS, TOKEN_MAX
 from antientropy.errors import PeerMessageError
 from antientropy.limits import (
     HASH_NODES_PER_REQUEST_MAX,
@@ -151,7 +151,7 @@ class SymbolsRequest:
     @classmethod
     def read(cls, reader: _Reader) -> Self:
         """Read and validate a request for symbols."""
-        bits = reader.read_varint(BUCKET_BITS)
+        bits = reader.read_varint(PARTITION_BITS)
         count = reader.read_varint(2**bits)
         nodes = _read_nodes(reader, count, bits)
         firsts, lengths = reader.read_column(count), reader.read_column(count)

@@ -7,10 +7,10 @@ from functools import lru_cache
 from typing import Final
 
 from antientropy.core.rows import Row
+from antientropy.core.tokens import PARTITIONS
 from antientropy.errors import PeerMessageError, RowRejectedError
 from antientropy.repair.rpc.codec import ENDPOINT_BYTES_MAX
 from antientropy.stores.base import check_row
-from gossiper_tools.kvstore.cluster.core.placement import PARTITIONS
 from gossiper_tools.kvstore.cluster.core.roster import HOLDING_STATES, Member, PartitionState, Roster, select_partitions
 from gossiper_tools.kvstore.limits import (
     REMOVED_MEMBERS_MAX,

@@ -18,7 +18,7 @@ from typing import Final
 import grpc
 
 from antientropy.core.rows import Row
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import PARTITION_RANGES, PARTITIONS, TokenRange
 from antientropy.errors import PeerMessageError, StoreError
 from antientropy.limits import KEY_BYTES_MAX
 from antientropy.repair.rpc.transport import CallError
@@ -26,7 +26,7 @@ from antientropy.replicas.indexed import in_thread
 from antientropy.stores.base import RowStore
 from gossiper_tools.kvstore.cluster import codec
 from gossiper_tools.kvstore.cluster.batches import Batcher
-from gossiper_tools.kvstore.cluster.core.placement import PARTITION_RANGES, PARTITIONS, partition_of
+from gossiper_tools.kvstore.cluster.core.placement import partition_of
 from gossiper_tools.kvstore.cluster.ring import Ring
 from gossiper_tools.kvstore.errors import Reason, RequestError
 from gossiper_tools.kvstore.limits import PAGE_ROWS_MAX, RESULT_BYTES_MAX, ROWS_PER_OPERATION_MAX

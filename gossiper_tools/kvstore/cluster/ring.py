@@ -18,16 +18,15 @@ import numpy as np
 import xxhash
 from google.protobuf.message import DecodeError
 
-from antientropy.core.tokens import Buckets
+from antientropy.core.tokens import PARTITION_RANGES, PARTITIONS, PartitionMask
 from antientropy.errors import PeerMessageError, StoreCorruptError, StoreFullError
 from antientropy.repair.membership import Membership, ReplicatedRange
 from antientropy.replicas.indexed import in_thread
 from antientropy.stores.base import RowStore
-from antientropy.stores.enforcement import CLOSED_BUCKETS_KEY
+from antientropy.stores.enforcement import CLOSED_PARTITIONS_KEY
 from gossiper import AsyncGossiper, EndpointView
 from gossiper_tools.kvstore.cluster import codec
 from gossiper_tools.kvstore.cluster.backups import CommitMarker
-from gossiper_tools.kvstore.cluster.core.placement import PARTITION_RANGES, PARTITIONS
 from gossiper_tools.kvstore.cluster.core.roster import (
     HOLDING_STATES,
     LISTED_STATES,
@@ -70,7 +69,7 @@ def has_open_roster(view: EndpointView) -> bool:
     return view.get(DIGEST_KEY, NO_DIGEST) != NO_DIGEST
 
 
-def _find_writable(member: Member) -> Buckets:
+def _find_writable(member: Member) -> PartitionMask:
     return _IS_WRITABLE[np.frombuffer(member.partitions, np.uint8)]
 
 
@@ -102,7 +101,7 @@ class Ring(Membership):
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
         self._closed_partitions: bytes | None = None
-        """The value of CLOSED_BUCKETS_KEY in the store, or None if it is not known."""
+        """The value of CLOSED_PARTITIONS_KEY in the store, or None if it is not known."""
         self._withdrawn: frozenset[int] = frozenset()
         self._ranges: Sequence[ReplicatedRange] | None = None
         self._commits: set[asyncio.Task[None]] = set()
@@ -389,10 +388,10 @@ class Ring(Membership):
         self.roster, self.host_id, self.digest, self._ranges = roster, host_id, xxhash.xxh3_64_hexdigest(data), None
         self.notify()
 
-    def _write_open_partitions(self, is_open: Buckets) -> None:
+    def _write_open_partitions(self, is_open: PartitionMask) -> None:
         closed_partitions = np.packbits(~is_open).tobytes()
         if closed_partitions != self._closed_partitions:
-            self._store.write_metadata(CLOSED_BUCKETS_KEY, closed_partitions)
+            self._store.write_metadata(CLOSED_PARTITIONS_KEY, closed_partitions)
             self._closed_partitions = closed_partitions
 
     @contextmanager

@@ -25,8 +25,8 @@ from antientropy.core.sketch import SketchBank, Symbols, mix
 from antientropy.core.sync_plan import Difference, difference
 from antientropy.core.tokens import (
     ALL_TOKENS,
-    BUCKET_BITS,
-    BUCKET_LEVEL,
+    PARTITION_BITS,
+    PARTITION_LEVEL,
     TOKEN_MAX,
     TokenRange,
     TokenSet,
@@ -57,7 +57,7 @@ class Replica:
         bank = SketchBank(self.epoch)
         bank.apply_changes(self.all_rows.tokens, self.all_rows.versions, None)
         self.sketch = bank.copy_tokens(self.tokens)
-        self.sketch.trim(self.tokens, self.read(self.tokens.find_edges(BUCKET_LEVEL)))
+        self.sketch.trim(self.tokens, self.read(self.tokens.find_edges(PARTITION_LEVEL)))
 
     def read(self, ranges: Sequence[TokenRange]) -> RowDigests:
         return RowDigests.concatenate([*self.digests(ranges)])
@@ -158,7 +158,7 @@ def test_diff_matches_brute_force_for_any_rows_and_tokens(
     token_range = TokenRange.full() if bounds[2] else TokenRange(min(bounds[:2]), max(bounds[:2]))
     local_rows, remote_rows = make_diverged_rows(count, seed, share)
     parts = ranges_for_nodes(
-        BUCKET_BITS, np.array([bucket for bucket in range(256) if not gaps >> bucket & 1], np.int64)
+        PARTITION_BITS, np.array([partition for partition in range(256) if not gaps >> partition & 1], np.int64)
     )
     tokens = TokenSet.of(*clip_ranges(parts, token_range) or [token_range])
     local = Replica(local_rows, tokens, depth=depths[0], chunk_rows=50)
@@ -313,7 +313,7 @@ def test_cheapest_strategy_in_bytes_is_chosen() -> None:
     few_differences, many_differences = make_diverged_rows(20_000, 1, 0.01), make_diverged_rows(20_000, 2, 0.95)
     assert set(search(Replica(few_differences[0]), Replica(few_differences[1])).rows_by_strategy) == {Strategy.SKETCH}
     assert set(search(Replica(many_differences[0]), Replica(many_differences[1])).rows_by_strategy) == {Strategy.ROWS}
-    # If all differences are in one bucket, its rows are listed. Sketches cover the other buckets.
+    # If all differences are in one partition, its rows are listed. Sketches cover the other partitions.
     rows = make_random_rows(60_000, 3)
     rows_with_gap = rows.take(rows.tokens >> np.uint64(56) != 9)
     assert Strategy.ROWS in search(Replica(rows), Replica(rows_with_gap)).rows_by_strategy

@@ -22,7 +22,7 @@ from antientropy.core.sketch import (
     walk,
     walk_all,
 )
-from antientropy.core.tokens import ALL_TOKENS, BUCKET_LEVEL, TokenRange, TokenSet, bucket_of, find_edges
+from antientropy.core.tokens import ALL_TOKENS, PARTITION_LEVEL, TokenRange, TokenSet, find_edges, partition_of
 
 
 def build_bank(rows: RowDigests, epoch: int) -> SketchBank:
@@ -127,7 +127,7 @@ def test_precomputed_symbols_of_a_node_match_its_rows(bits: int) -> None:
     rows = make_rows(2_000)
     bank = build_bank(rows, 1)
     nodes = np.unique(np.random.default_rng(bits).integers(0, 1 << bits, 5))
-    groups = (bucket_of(rows.tokens) >> (8 - bits)).astype(np.int64)
+    groups = (partition_of(rows.tokens) >> (8 - bits)).astype(np.int64)
     keep = np.isin(groups, nodes)
     firsts = np.arange(len(nodes)) * 7
     lasts = firsts + 30
@@ -165,7 +165,7 @@ def test_symbols_outside_the_bank_are_rejected(
 def test_restricted_bank_equals_bank_built_from_rows_in_range(one: int, other: int) -> None:
     token_range = TokenRange(min(one, other), max(one, other))
     rows = make_rows(1_000)
-    edges = find_edges(token_range, BUCKET_LEVEL)
+    edges = find_edges(token_range, PARTITION_LEVEL)
     assert len(edges) <= 2
 
     def select_rows(part: TokenRange) -> RowDigests:
@@ -194,7 +194,7 @@ def test_any_difference_is_decoded_from_incremental_symbols(
         return compute_symbols(
             all_rows.tokens,
             all_rows.versions,
-            groups=(bucket_of(all_rows.tokens) >> (8 - bits)).astype(np.int64),
+            groups=(partition_of(all_rows.tokens) >> (8 - bits)).astype(np.int64),
             firsts=np.full(count, first),
             lasts=np.full(count, last),
             epoch=seed % 3,

@@ -1,4 +1,4 @@
-"""Token sets, compared with plain sets of buckets."""
+"""Token sets, compared with plain sets of partitions."""
 
 from __future__ import annotations
 
@@ -7,32 +7,32 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from antientropy.core.tokens import BUCKET_RANGES, TOKEN_MAX, TokenRange, TokenSet
+from antientropy.core.tokens import PARTITION_RANGES, TOKEN_MAX, TokenRange, TokenSet
 
-bucket_sets = st.sets(st.integers(0, 255), min_size=1, max_size=40)
+partition_sets = st.sets(st.integers(0, 255), min_size=1, max_size=40)
 
 
-@given(bucket_sets, bucket_sets, st.lists(st.integers(0, TOKEN_MAX)))
+@given(partition_sets, partition_sets, st.lists(st.integers(0, TOKEN_MAX)))
 def test_token_set_contains_only_its_ranges(own: set[int], other: set[int], samples: list[int]) -> None:
-    tokens = TokenSet.of(*(BUCKET_RANGES[bucket] for bucket in sorted(own)))
-    assert set(np.flatnonzero(tokens.buckets)) == own
+    tokens = TokenSet.of(*(PARTITION_RANGES[partition] for partition in sorted(own)))
+    assert set(np.flatnonzero(tokens.partitions)) == own
     assert tokens.contains_each(np.array(samples, np.uint64)).tolist() == [token >> 56 in own for token in samples]
     assert tokens.clip([TokenRange.full()]) == list(tokens.ranges)
-    clipped = tokens.clip([BUCKET_RANGES[bucket] for bucket in sorted(other)])
-    assert clipped == [BUCKET_RANGES[bucket] for bucket in sorted(own & other)]
+    clipped = tokens.clip([PARTITION_RANGES[partition] for partition in sorted(other)])
+    assert clipped == [PARTITION_RANGES[partition] for partition in sorted(own & other)]
 
 
 @pytest.mark.parametrize(
     "ranges",
     [
         (),
-        (BUCKET_RANGES[2], BUCKET_RANGES[1]),
-        (BUCKET_RANGES[1], BUCKET_RANGES[1]),
-        (TokenRange(0, 5), BUCKET_RANGES[2]),
-        (BUCKET_RANGES[0], TokenRange(BUCKET_RANGES[2].first + 1, TOKEN_MAX)),
+        (PARTITION_RANGES[2], PARTITION_RANGES[1]),
+        (PARTITION_RANGES[1], PARTITION_RANGES[1]),
+        (TokenRange(0, 5), PARTITION_RANGES[2]),
+        (PARTITION_RANGES[0], TokenRange(PARTITION_RANGES[2].first + 1, TOKEN_MAX)),
     ],
 )
-def test_token_set_rejects_ranges_that_are_out_of_order_or_cut_a_bucket_at_a_gap(
+def test_token_set_rejects_ranges_that_are_out_of_order_or_cut_a_partition_at_a_gap(
     ranges: tuple[TokenRange, ...],
 ) -> None:
     with pytest.raises(ValueError, match="token set"):

@@ -8,17 +8,17 @@ import pytest
 from antientropy.core import tombstones
 from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import (
-    BUCKET_LEVEL,
-    BUCKETS,
+    PARTITION_LEVEL,
+    PARTITIONS,
     TOKEN_MAX,
     TokenRange,
     node_range,
-    overlapping_buckets,
+    overlapping_partitions,
 )
 from antientropy.core.tombstones import Confirmation, RepairLedger, Versions, Watermarks
 
 FULL = TokenRange.full()
-ALL = np.ones(BUCKETS, np.bool_)
+ALL = np.ones(PARTITIONS, np.bool_)
 
 
 def repaired_as_of(version: int, purged: int = 0) -> Watermarks:
@@ -26,7 +26,7 @@ def repaired_as_of(version: int, purged: int = 0) -> Watermarks:
 
 
 def make_versions(**versions: int) -> Versions:
-    """Return per-bucket versions from keywords: ``b3=7`` sets bucket 3 to version 7, and the rest are zero."""
+    """Return per-partition versions from keywords: ``b3=7`` sets partition 3 to version 7, and the rest are zero."""
     result = tombstones.zero_versions()
     for name, version in versions.items():
         result[int(name[1:])] = version
@@ -75,10 +75,10 @@ def test_write_fence_in_the_future_is_lowered_but_not_below_a_confirmed_repair(
 
 def test_combined_watermarks_ignore_the_repaired_watermark_of_a_stale_replica() -> None:
     replicas = [repaired_as_of(30, 10), repaired_as_of(20), repaired_as_of(9)]
-    shared = tombstones.combine(replicas, overlapping_buckets(node_range(BUCKET_LEVEL, 3)))
+    shared = tombstones.combine(replicas, overlapping_partitions(node_range(PARTITION_LEVEL, 3)))
     assert (shared.repaired == make_versions(b3=20)).all()
     assert (shared.purge_watermarks == make_versions(b3=10)).all()
-    assert [one.find_stale_buckets(shared, ALL).any() for one in replicas] == [False, False, True]
+    assert [one.find_stale_partitions(shared, ALL).any() for one in replicas] == [False, False, True]
 
 
 def version_at(seconds: float) -> int:
@@ -105,8 +105,8 @@ def test_only_unrestricted_sessions_with_all_replicas_count_as_repaired(
     ("first", "last", "expected"),
     [(0, 2**57 - 1, [0, 1]), (1, 2**57 - 1, [1]), (0, 2**57 - 2, [0]), (1, 5, []), (255 << 56, TOKEN_MAX, [255])],
 )
-def test_whole_buckets_exclude_those_that_a_range_cuts(first: int, last: int, expected: list[int]) -> None:
-    assert np.flatnonzero(tombstones.whole_buckets(TokenRange(first, last))).tolist() == expected
+def test_whole_partitions_exclude_those_that_a_range_cuts(first: int, last: int, expected: list[int]) -> None:
+    assert np.flatnonzero(tombstones.whole_partitions(TokenRange(first, last))).tolist() == expected
 
 
 def test_ledger_evicts_the_repair_that_was_joined_longest_ago(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,12 +130,12 @@ def test_session_accounts_for_a_replica_unless_it_has_purged_more_or_repaired_le
     assert replica.is_within(shared, ~ALL)
 
 
-def test_range_is_confirmed_up_to_the_lowest_of_its_whole_buckets() -> None:
+def test_range_is_confirmed_up_to_the_lowest_of_its_whole_partitions() -> None:
     repaired = make_versions(b0=7, b1=9, b2=8)
-    watermarks = Watermarks(repaired, repaired, is_confirmed=np.arange(BUCKETS) < 2)
+    watermarks = Watermarks(repaired, repaired, is_confirmed=np.arange(PARTITIONS) < 2)
     assert watermarks.get_confirmed_version(TokenRange(0, 2 << 56)) == 7
     assert watermarks.get_confirmed_version(TokenRange(1, 2 << 56)) == 9
-    assert watermarks.get_confirmed_version(TokenRange(0, 3 << 56)) == 0, "bucket 2 was only found empty"
+    assert watermarks.get_confirmed_version(TokenRange(0, 3 << 56)) == 0, "partition 2 was only found empty"
     assert watermarks.get_confirmed_version(TokenRange(1, 5)) == 0
 
 
@@ -153,6 +153,6 @@ def test_confirmation_lets_no_stale_replica_purge() -> None:
     assert not after.purge_watermarks.any()
 
 
-def test_resetting_a_bucket_confirms_no_other() -> None:
-    watermarks = Watermarks(is_confirmed=np.arange(BUCKETS) < 2).with_empty(np.arange(BUCKETS) == 0)
+def test_resetting_a_partition_confirms_no_other() -> None:
+    watermarks = Watermarks(is_confirmed=np.arange(PARTITIONS) < 2).with_empty(np.arange(PARTITIONS) == 0)
     assert np.flatnonzero(watermarks.is_confirmed).tolist() == [1]

@@ -239,7 +239,7 @@ def confirm_during_a_copy(model: Model) -> None:
     model.check()
 
 
-def repair_half_of_a_bucket(model: Model) -> None:
+def repair_half_of_a_partition(model: Model) -> None:
     model.write("b", False, ("A", "B"))
     model.write("b", True, ("A",))
     for _ in range(2):
@@ -337,8 +337,8 @@ def crash_during_purge(model: Model) -> None:
         ("leased_ranges_are_unequal", push_from_an_abandoned_session, "AB", DeletedRowReturnedError),
         ("lowers_unconfirmed_watermark", fill_from_a_stale_replica, "ABC", DeletedRowReturnedError),
         ("adopts_purge_before_rows", meet_a_stale_replica_after_a_partial_fill, "ABC", DeletedRowReturnedError),
-        ("renews_empty_buckets", take_over_after_a_purge, "ABC", HealthyReplicaRejectedError),
-        ("confirms_whole_buckets", repair_half_of_a_bucket, "AB", DeletedRowReturnedError),
+        ("renews_empty_partitions", take_over_after_a_purge, "ABC", HealthyReplicaRejectedError),
+        ("confirms_whole_partitions", repair_half_of_a_partition, "AB", DeletedRowReturnedError),
         (
             "stale_replica_ignores_confirmation",
             fill_from_a_stale_replica_before_the_confirmation,

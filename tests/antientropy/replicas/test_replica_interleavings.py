@@ -9,7 +9,7 @@ import pytest
 from interleaving import interleave
 
 from antientropy import MemoryRowStore, Row, TokenRange
-from antientropy.core.tokens import ALL_TOKENS, overlapping_buckets
+from antientropy.core.tokens import ALL_TOKENS, overlapping_partitions
 from antientropy.core.tombstones import (
     WATERMARK_KEYS,
     Confirmation,
@@ -42,7 +42,7 @@ def test_row_that_is_written_just_after_the_first_scan_has_started_is_indexed(ri
     replica.close()
 
 
-ALL = overlapping_buckets(FULL)
+ALL = overlapping_partitions(FULL)
 
 
 def make_peer(version: int) -> Watermarks:
@@ -60,7 +60,7 @@ CHANGES: dict[str, Callable[[WatermarkStore], object]] = {
     "renew": lambda watermarks: watermarks.renew(200, ALL),
     "admit": lambda watermarks: watermarks.admit(Watermarks(), ALL, local="here", remote="there"),
     "admit_session": lambda watermarks: watermarks.admit_session(
-        {"there": Watermarks()}, ALL_TOKENS.buckets, local="here", preview=False
+        {"there": Watermarks()}, ALL_TOKENS.partitions, local="here", preview=False
     ),
     "pardon": lambda watermarks: pardon(watermarks, 200),
     "lower_future_fences": lambda watermarks: watermarks.lower_future_fences(50, 40),
@@ -79,17 +79,17 @@ def test_watermark_change_does_not_undo_a_concurrent_one(change: str) -> None:
     assert stored == [encode_versions(uniform_versions(900))] * 3
 
 
-def test_stale_bucket_is_reported_whenever_the_handoff_asks_for_it() -> None:
-    watermarks, stale_buckets = WatermarkStore(MemoryRowStore()), set[int]()
+def test_stale_partition_is_reported_whenever_the_handoff_asks_for_it() -> None:
+    watermarks, stale_partitions = WatermarkStore(MemoryRowStore()), set[int]()
     previous_profiler = sys.getprofile()
     # The event loop may run before and after any call that the worker thread makes.
-    sys.setprofile(lambda *_: stale_buckets.update(watermarks.take_stale_buckets()))
+    sys.setprofile(lambda *_: stale_partitions.update(watermarks.take_stale_partitions()))
     try:
         with pytest.raises(StaleReplicaError):
             watermarks.admit(make_peer(100), ALL, local="here", remote="there")
     finally:
         sys.setprofile(previous_profiler)
-    assert len(stale_buckets | watermarks.take_stale_buckets()) == len(ALL)
+    assert len(stale_partitions | watermarks.take_stale_partitions()) == len(ALL)
 
 
 def test_snapshot_that_expires_as_a_read_starts_does_not_show_the_current_rows(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from antientropy.replicas.indexed import Replica
 from antientropy.stores.base import StoreReader
 from antientropy.stores.memory import MemoryReader
 
-BUCKET_RANGES = [node_range(2, bucket) for bucket in range(256)]
+PARTITION_RANGES = [node_range(2, partition) for partition in range(256)]
 
 
 def compute_root(rows: Sequence[Row], token_range: TokenRange, watermarks: NDArray[np.uint64], epoch: int) -> Root:
@@ -43,7 +43,7 @@ def split_ring(firsts: Sequence[int]) -> list[TokenRange]:
 def test_roots_match_the_oracle(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
     keys = [b"%d" % number for number in range(150)]
-    # The ends of the ranges are on rows, next to rows, at the ends of buckets and of the ring, and anywhere else.
+    # The ends of the ranges are on rows, next to rows, at the ends of partitions and of the ring, and anywhere else.
     cuts = [hashing.token_of(key) + offset for key in keys[:10] for offset in (0, 1)]
     cuts += [1, TOKEN_MAX, *(rng.randrange(256) << 56 for _ in range(5)), *(rng.getrandbits(64) for _ in range(9))]
     store = LmdbRowStore(tmp_path, durable=False) if seed % 2 else MemoryRowStore()
@@ -88,7 +88,7 @@ def test_only_ranges_that_cut_a_leaf_need_rows(depth: int) -> None:
     fill(store, 1)
     with Replica(store, tree_depth=depth) as replica:
         store.reader_count = 0
-        assert sum(root.count for root in replica.roots(BUCKET_RANGES)[1]) == 300
+        assert sum(root.count for root in replica.roots(PARTITION_RANGES)[1]) == 300
         assert store.reader_count == 0
         assert sum(root.count for root in replica.roots(ranges)[1]) == 300
         assert store.reader_count == 1
@@ -97,17 +97,17 @@ def test_only_ranges_that_cut_a_leaf_need_rows(depth: int) -> None:
 def test_tombstones_are_read_only_while_some_may_have_expired_in_the_ranges() -> None:
     store = CountingStore()
     fill(store, 5, deleted=True)
-    empty_buckets = [part for part in BUCKET_RANGES if not store.scan(part)]
+    empty_partitions = [part for part in PARTITION_RANGES if not store.scan(part)]
     watermarks = np.full(256, 6, np.uint64)
     with Replica(store) as replica:
         store.reader_count = 0
-        replica.roots(BUCKET_RANGES, watermarks - np.uint64(1))
-        replica.roots(empty_buckets, watermarks)
+        replica.roots(PARTITION_RANGES, watermarks - np.uint64(1))
+        replica.roots(empty_partitions, watermarks)
         assert store.reader_count == 0
         assert replica.root(ALL_TOKENS, watermarks).count == 0
         store.purge(watermarks, 1_000)
         for _ in range(3):
-            replica.roots(BUCKET_RANGES, watermarks)
+            replica.roots(PARTITION_RANGES, watermarks)
         assert store.reader_count == 2
 
 

@@ -20,7 +20,7 @@ from store_rows import Fingerprint, fingerprint, fingerprints, read_all_rows, so
 from antientropy import LmdbRowStore, MemoryRowStore
 from antientropy.core import hashing, tombstones
 from antientropy.core.rows import Changes, Row, RowBatch, RowDigests
-from antientropy.core.tokens import BUCKETS, TOKEN_MAX, TokenRange
+from antientropy.core.tokens import PARTITIONS, TOKEN_MAX, TokenRange
 from antientropy.core.tombstones import uniform_versions
 from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import (
@@ -31,7 +31,7 @@ from antientropy.limits import (
     VERSION_MAX,
 )
 from antientropy.stores.base import RowStore
-from antientropy.stores.enforcement import CLOSED_BUCKETS_KEY
+from antientropy.stores.enforcement import CLOSED_PARTITIONS_KEY
 
 KINDS: Final = ("memory", "lmdb")
 FULL_RANGE: Final = TokenRange.full()
@@ -100,9 +100,9 @@ class ChangeRecorder:
         return sorted(row for row, count in counts.items() if count)
 
 
-def encode_closed_buckets(*rows: Row) -> bytes:
-    """Return the metadata value that closes the buckets of `rows`."""
-    return np.packbits(np.isin(np.arange(BUCKETS), [row.token >> 56 for row in rows])).tobytes()
+def encode_closed_partitions(*rows: Row) -> bytes:
+    """Return the metadata value that closes the partitions of `rows`."""
+    return np.packbits(np.isin(np.arange(PARTITIONS), [row.token >> 56 for row in rows])).tobytes()
 
 
 def make_rows(count: int) -> list[Row]:
@@ -365,7 +365,7 @@ def test_metadata_is_stored_and_validated(store: RowStore) -> None:
     ):
         with pytest.raises(StoreError):
             store.write_metadata(name, value)
-    for name in (tombstones.WRITE_FENCE_KEY, tombstones.PURGE_WATERMARK_KEY, CLOSED_BUCKETS_KEY):
+    for name in (tombstones.WRITE_FENCE_KEY, tombstones.PURGE_WATERMARK_KEY, CLOSED_PARTITIONS_KEY):
         with pytest.raises(StoreError):
             store.write_metadata(name, b"\x80")
         assert store.read_metadata(name) is None
@@ -387,8 +387,8 @@ def test_purge_removes_the_oldest_expired_tombstones(store: RowStore) -> None:
     check_counters(store, [*live_rows, *deleted_rows[390:]])
 
 
-def test_purge_uses_the_watermark_of_each_bucket(store: RowStore) -> None:
-    """Check that only the watermark of a tombstone's own bucket determines whether it is purged."""
+def test_purge_uses_the_watermark_of_each_partition(store: RowStore) -> None:
+    """Check that only the watermark of a tombstone's own partition determines whether it is purged."""
     rows = [Row(b"%d" % number, 5, b"", deleted=True) for number in range(300)]
     store.apply(rows)
     purge_watermarks = uniform_versions(0)
@@ -406,10 +406,12 @@ def test_purge_records_watermarks_and_never_lowers_them(store: RowStore) -> None
     store.purge(purge_watermarks, 10)
     stored_value = store.read_metadata(tombstones.PURGE_WATERMARK_KEY)
     assert stored_value is not None
-    assert np.frombuffer(stored_value, ">u8").tolist() == [11 if bucket == 9 else 7 for bucket in range(BUCKETS)]
+    assert np.frombuffer(stored_value, ">u8").tolist() == [
+        11 if partition == 9 else 7 for partition in range(PARTITIONS)
+    ]
     assert store.apply([Row(b"k", 6, b"v")]) == 0
     assert store.rows_rejected == 1
-    store.write_metadata(tombstones.PURGE_WATERMARK_KEY, bytes(BUCKETS * 8))
+    store.write_metadata(tombstones.PURGE_WATERMARK_KEY, bytes(PARTITIONS * 8))
     assert store.apply([Row(b"k", 6, b"v")]) == 1, "write_metadata must be able to lower the purge watermarks"
 
 
@@ -431,29 +433,29 @@ def test_rows_below_the_write_fence_are_rejected(store: RowStore) -> None:
     assert store.apply([Row(b"known", 19, b"late"), Row(b"new", 11, b"z")]) == 1
 
 
-def test_closed_buckets_accept_only_repair_writes(store: RowStore) -> None:
-    """Check that every other write to a closed bucket is rejected and counted, whatever its version."""
+def test_closed_partitions_accept_only_repair_writes(store: RowStore) -> None:
+    """Check that every other write to a closed partition is rejected and counted, whatever its version."""
     stored_row, new_row, open_row = Row(b"known", 5, b"x"), Row(b"new", 5, b"x"), Row(b"open", 5, b"x")
     store.apply([stored_row])
-    store.write_metadata(CLOSED_BUCKETS_KEY, encode_closed_buckets(stored_row, new_row))
+    store.write_metadata(CLOSED_PARTITIONS_KEY, encode_closed_partitions(stored_row, new_row))
     newest_row = Row(b"known", VERSION_MAX, b"", deleted=True)
     assert store.apply([Row(b"known", 4, b"older"), stored_row, newest_row, new_row, open_row]) == 1
-    assert store.rows_rejected == 4, "in a closed bucket, even a row that loses must count as rejected"
+    assert store.rows_rejected == 4, "in a closed partition, even a row that loses must count as rejected"
     assert read_all_rows(store) == sort_rows([stored_row, open_row])
     assert store.apply([newest_row], from_repair=True) == 1
-    store.write_metadata(CLOSED_BUCKETS_KEY, encode_closed_buckets(stored_row))
-    assert store.apply([new_row]) == 1, "write_metadata must be able to reopen a bucket"
+    store.write_metadata(CLOSED_PARTITIONS_KEY, encode_closed_partitions(stored_row))
+    assert store.apply([new_row]) == 1, "write_metadata must be able to reopen a partition"
     assert read_all_rows(store) == sort_rows([newest_row, new_row, open_row])
     assert store.rows_rejected == 4
 
 
 def test_write_returns_the_rejected_rows(store: RowStore) -> None:
-    """Check that new writes obey the write fence, write-backs the purge watermark, and both a closed bucket."""
+    """Check that new writes obey the write fence, write-backs the purge watermark, and both a closed partition."""
     known, closed = Row(b"known", 3, b"x"), Row(b"closed", 30, b"x")
     store.apply([known])
     store.purge(uniform_versions(10), 0)
     store.write_metadata(tombstones.WRITE_FENCE_KEY, tombstones.encode_versions(uniform_versions(20)))
-    store.write_metadata(CLOSED_BUCKETS_KEY, encode_closed_buckets(closed))
+    store.write_metadata(CLOSED_PARTITIONS_KEY, encode_closed_partitions(closed))
     new, late, ancient = Row(b"new", 20, b"x"), Row(b"late", 10, b"x"), Row(b"ancient", 9, b"x")
     assert store.write([new, late, known, closed]) == [late, closed]
     expired = Row(b"expired", 9, b"", deleted=True)
@@ -532,7 +534,7 @@ def test_drop_range_removes_all_keys_of_a_token(store: RowStore, monkeypatch: py
 
 
 def test_drop_range_keeps_the_metadata(store: RowStore) -> None:
-    """Check that a drop works in a closed bucket, keeps the watermarks, and lets repair fill the range again."""
+    """Check that a drop works in a closed partition, keeps the watermarks, and lets repair fill the range again."""
     row = Row(b"known", 5, b"x")
     store.apply([row])
     versions = tombstones.encode_versions(uniform_versions(9))
@@ -540,7 +542,7 @@ def test_drop_range_keeps_the_metadata(store: RowStore) -> None:
         "mine": b"1",
         tombstones.WRITE_FENCE_KEY: versions,
         tombstones.PURGE_WATERMARK_KEY: versions,
-        CLOSED_BUCKETS_KEY: encode_closed_buckets(row),
+        CLOSED_PARTITIONS_KEY: encode_closed_partitions(row),
     }
     for name, value in metadata.items():
         store.write_metadata(name, value)
@@ -624,7 +626,7 @@ def test_concurrent_reads_and_writes(store: RowStore) -> None:
 
 
 def test_lmdb_rows_and_metadata_survive_reopening(tmp_path: Path) -> None:
-    """Check that a reopened store has the same rows, counters, metadata, watermarks and closed buckets."""
+    """Check that a reopened store has the same rows, counters, metadata, watermarks and closed partitions."""
     rows = [*make_rows(30), Row(b"gone", 8, b"", deleted=True)]
     with LmdbRowStore(tmp_path, durable=False) as store:
         store.apply(rows)
@@ -633,7 +635,7 @@ def test_lmdb_rows_and_metadata_survive_reopening(tmp_path: Path) -> None:
         store.purge(uniform_versions(4), 10)
         dropped_row = Row(b"dropped", 20, b"", deleted=True)
         store.apply([dropped_row])
-        store.write_metadata(CLOSED_BUCKETS_KEY, encode_closed_buckets(dropped_row))
+        store.write_metadata(CLOSED_PARTITIONS_KEY, encode_closed_partitions(dropped_row))
         store.drop_range(TokenRange(dropped_row.token, dropped_row.token))
         commit_count = store.commit_count
     with LmdbRowStore(tmp_path, durable=False) as store:

@@ -19,7 +19,7 @@ from repair_cluster import Store, make_rows, memory_cluster, run_repair
 
 from antientropy import LmdbRowStore, MemoryRowStore, RepairState, Row, StoreError, TokenRange
 from antientropy.core.rows import RowBatch
-from antientropy.core.tokens import ALL_TOKENS, BUCKETS
+from antientropy.core.tokens import ALL_TOKENS, PARTITIONS
 from antientropy.core.tombstones import WRITE_FENCE_KEY, decode_versions, encode_versions
 from antientropy.replicas import indexed
 from antientropy.replicas.indexed import Replica
@@ -50,9 +50,11 @@ WRITES: list[Callable[[Store, int], object]] = [
     lambda store, version: store.apply([make_row(version), make_row(version + 1)]),
     lambda store, version: store.write([make_row(version)], [make_row(version + 1)]),
     lambda store, version: store.apply_batch(RowBatch.from_winners([make_row(version)])),
-    lambda store, version: store.purge(np.full(BUCKETS, version - 10, np.uint64), 5),
+    lambda store, version: store.purge(np.full(PARTITIONS, version - 10, np.uint64), 5),
     lambda store, version: store.drop_range(TokenRange(version % 8 << 61, (version % 8 << 61) + 2**60)),
-    lambda store, version: store.write_metadata(WRITE_FENCE_KEY, encode_versions(np.full(BUCKETS, version, np.uint64))),
+    lambda store, version: store.write_metadata(
+        WRITE_FENCE_KEY, encode_versions(np.full(PARTITIONS, version, np.uint64))
+    ),
 ]
 READS: list[Callable[[Store, int], object]] = [
     lambda store, version: store.get(make_row(version).key),

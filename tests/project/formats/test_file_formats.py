@@ -18,11 +18,11 @@ from cryptography import x509
 from format_samples import GENERATION, HOST_A, HOST_B, ROWS, VERSION, A, B, check_bytes, check_text, check_values
 
 from antientropy import LmdbRowStore, RepairMode, RepairState, Row, TokenRange
-from antientropy.core.tokens import BUCKETS
+from antientropy.core.tokens import PARTITIONS
 from antientropy.core.tombstones import Confirmation, zero_versions
 from antientropy.map.file import MapFile
 from antientropy.repair.history import RepairedRange, RepairHistory
-from antientropy.repair.maintenance import scrub_next_bucket
+from antientropy.repair.maintenance import scrub_next_partition
 from antientropy.repair.models import RepairInfo, RepairStatistics
 from antientropy.replicas.indexed import Replica
 from antientropy.replicas.watermarks import WatermarkStore
@@ -150,7 +150,7 @@ async def test_store_of_a_kvstore_node(new: Path, old: Path) -> None:
             watermarks.join(2, [confirmed], VERSION - 1)
             with Replica(store) as replica:
                 replica.rebuild(3).result(60)
-                scrub_next_bucket(replica)
+                scrub_next_partition(replica)
             CommitMarker(new, store).start_generation(GENERATION)  # Otherwise the store counts as a backup.
             await ring.open(roster, local)
         written = dump_lmdb(new) | {"rows.commit": (new / "rows.commit").read_bytes()}
@@ -161,10 +161,10 @@ async def test_store_of_a_kvstore_node(new: Path, old: Path) -> None:
                 assert (store.row_count, store.tombstone_count, store.commit_count) == (3, 1, 1)
                 marks = WatermarkStore(store).read()
                 columns = np.column_stack([marks.fence, marks.repaired, marks.purge_watermarks]).tolist()
-                assert columns == [[VERSION - 1, VERSION - 2, VERSION - 3]] * 2 + [[0, 0, 0]] * (BUCKETS - 2)
+                assert columns == [[VERSION - 1, VERSION - 2, VERSION - 3]] * 2 + [[0, 0, 0]] * (PARTITIONS - 2)
                 assert np.flatnonzero(marks.is_confirmed).tolist() == [0, 1]
                 with Replica(store) as replica:
-                    assert (replica.epoch, scrub_next_bucket(replica).bucket) == (3, 1)
+                    assert (replica.epoch, scrub_next_partition(replica).partition) == (3, 1)
                 loaded, _ = await Ring(gossiper, store, executor, None, old).load()
                 assert loaded == roster.with_member(replace(local, sequence=1))
                 marker = CommitMarker(old, store)

@@ -24,7 +24,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from antientropy import TokenRange
-from antientropy.core.tokens import BUCKET_SHIFT, TOKEN_MAX, TokenSet
+from antientropy.core.tokens import PARTITION_SHIFT, PARTITIONS, TOKEN_MAX, TokenSet
 from antientropy.core.tombstones import CONFIRMED_KEY, WATERMARK_KEYS
 from antientropy.repair.coordinator.coordinator import RepairCoordinator
 from antientropy.repair.coordinator.session import RepairSession, SessionResult
@@ -32,7 +32,6 @@ from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.rpc.memory import MemoryConnection
 from antientropy.replicas.watermarks import WatermarkStore
 from antientropy.v1 import repair_pb2 as pb
-from gossiper_tools.kvstore.cluster.core.placement import PARTITIONS
 from tests.simulation.process import ProcessLoop
 from tests.simulation.violation import Report, Violation
 
@@ -73,7 +72,7 @@ def _enter(scope: Scope | None) -> Iterator[None]:
 
 
 def _find_partitions(ranges: Iterable[TokenRange]) -> frozenset[int]:
-    spans = (range(part.first >> BUCKET_SHIFT, (part.last >> BUCKET_SHIFT) + 1) for part in ranges)
+    spans = (range(part.first >> PARTITION_SHIFT, (part.last >> PARTITION_SHIFT) + 1) for part in ranges)
     return frozenset().union(*spans)
 
 
@@ -93,16 +92,16 @@ def check_read(disk_name: str, ranges: Iterable[TokenRange]) -> None:
 def check_snapshot(disk_name: str, row_count: int, stored_tokens: Collection[int]) -> None:
     """Check that a snapshot has no more rows than the disk has in the partitions of the session."""
     if (scope := _SCOPE.get()) and row_count > sum(
-        token >> BUCKET_SHIFT in scope.partitions for token in stored_tokens
+        token >> PARTITION_SHIFT in scope.partitions for token in stored_tokens
     ):
-        partitions = (token >> BUCKET_SHIFT for token in stored_tokens)
+        partitions = (token >> PARTITION_SHIFT for token in stored_tokens)
         scope.check("gap_read", f"has a snapshot of {disk_name} with a row of one of", partitions)
 
 
 def check_write(disk_name: str, token: int) -> None:
     """Check that the row at ``token`` may be stored or removed."""
     if scope := _SCOPE.get():
-        scope.check("gap_written", f"writes on {disk_name}", [token >> BUCKET_SHIFT])
+        scope.check("gap_written", f"writes on {disk_name}", [token >> PARTITION_SHIFT])
 
 
 def check_metadata(disk_name: str, name: str, before: bytes | None, after: bytes) -> None:

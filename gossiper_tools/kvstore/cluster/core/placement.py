@@ -1,7 +1,7 @@
 """Assigns the owners of each partition, as a pure function of the members and the replication factor.
 
-The token space is divided into 256 fixed partitions. They coincide with the buckets for which the index, the sketches
-and the watermarks are kept, so comparing a partition reads no rows. Riak and Garage use fixed partitions too.
+The token space is divided into 256 fixed partitions. The index, the sketches and the watermarks are kept for each, so
+comparing a partition reads no rows. Riak and Garage use fixed partitions too.
 
 1. Each partition ranks the members by a hash of both (rendezvous hashing; Thaler and Ravishankar, 1998).
 2. It takes members in that order, but uses a data center again only when every other one has been used as often or has
@@ -20,11 +20,8 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from antientropy.core.hashing import token_of
-from antientropy.core.tokens import BUCKET_RANGES, BUCKET_SHIFT, BUCKETS
+from antientropy.core.tokens import PARTITION_SHIFT, PARTITIONS
 
-PARTITIONS: Final = BUCKETS
-#: The token range of each partition.
-PARTITION_RANGES: Final = BUCKET_RANGES
 #: The most that a member owns, relative to the average of its rack. A lower bound would move more partitions between
 #: members that have not changed.
 LOAD_FACTOR: Final = 1.25
@@ -49,7 +46,7 @@ def partition_of(key: bytes) -> int:
     Returns:
         A number from 0 to 255, which is the top 8 bits of the key's token.
     """
-    return token_of(key) >> BUCKET_SHIFT
+    return token_of(key) >> PARTITION_SHIFT
 
 
 # The members change rarely, but each change of a partition's state makes a new roster that asks for the owners again.

@@ -71,7 +71,8 @@ from enum import IntEnum
 from functools import cached_property, lru_cache
 from typing import Final
 
-from gossiper_tools.kvstore.cluster.core.placement import PARTITIONS, Candidate, assign_owners
+from antientropy.core.tokens import PARTITIONS
+from gossiper_tools.kvstore.cluster.core.placement import Candidate, assign_owners
 from gossiper_tools.kvstore.cluster.core.quorum import View
 from gossiper_tools.kvstore.limits import REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
 

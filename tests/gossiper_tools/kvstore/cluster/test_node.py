@@ -11,12 +11,13 @@ import pytest
 from sharded_nodes import KEYS, ShardedCluster, back_up, fails_with, in_cluster
 
 from antientropy import MemoryRowStore, Row, SchedulerSettings
+from antientropy.core.tokens import PARTITIONS
 from antientropy.errors import StoreCorruptError
 from antientropy.repair.coordinator.session import RepairSession
 from antientropy.repair.rpc.transport import REPAIR_SERVICE
 from gossiper import LifecycleError, PublishError
 from gossiper.limits import METADATA_BYTES_MAX
-from gossiper_tools.kvstore.cluster.core.placement import PARTITIONS, Candidate, assign_owners, partition_of
+from gossiper_tools.kvstore.cluster.core.placement import Candidate, assign_owners, partition_of
 from gossiper_tools.kvstore.cluster.core.roster import PartitionState
 from gossiper_tools.kvstore.cluster.core.versions import version_at
 from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE

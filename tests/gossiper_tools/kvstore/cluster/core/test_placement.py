@@ -9,14 +9,8 @@ from collections.abc import Sequence
 import pytest
 import xxhash
 
-from antientropy.core.tokens import TokenRange
-from gossiper_tools.kvstore.cluster.core.placement import (
-    PARTITION_RANGES,
-    PARTITIONS,
-    Candidate,
-    assign_owners,
-    partition_of,
-)
+from antientropy.core.tokens import PARTITION_RANGES, PARTITIONS, TokenRange
+from gossiper_tools.kvstore.cluster.core.placement import Candidate, assign_owners, partition_of
 
 
 def make_members(rng: random.Random, count: int, rack_count: int) -> list[Candidate]:

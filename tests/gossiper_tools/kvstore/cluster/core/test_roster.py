@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossiper_tools.kvstore.cluster.core.placement import PARTITIONS, Candidate, assign_owners
+from antientropy.core.tokens import PARTITIONS
+from gossiper_tools.kvstore.cluster.core.placement import Candidate, assign_owners
 from gossiper_tools.kvstore.cluster.core.roster import (
     HOLDING_STATES,
     LISTED_STATES,
