@@ -449,7 +449,7 @@ def test_drop_ends_when_the_turn_is_lost() -> None:
     async def _(cluster: MemoryCluster) -> None:
         nodes = a, _ = await start(cluster, 2, "a")
         set_ring(nodes, "b")
-        scanner = a.service.peer_service.scanner
+        scanner = a.service.node.turns
         a.hooks["drop"] = lambda _: scanner.close(scanner._find_turn("kv") or 0)  # As after a long pause.
         result = await a.repair()
         assert (result.state, len(a.dropped)) == (RepairState.PARTIAL, 1)

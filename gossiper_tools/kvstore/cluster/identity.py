@@ -113,7 +113,7 @@ class Identity:
 
     async def _fetch(self, endpoint: str) -> _Report | None:
         request = pb.FetchRosterRequest(cluster_name=self._gossiper.config.cluster_name, keyspace=self._keyspace)
-        connection = self._service.transport.connect(endpoint, CLUSTER_SERVICE)
+        connection = self._service.node.transport.connect(endpoint, CLUSTER_SERVICE)
         try:
             response = await connection.unary("FetchRoster", request, _TIMEOUT_SECONDS)
             if not isinstance(response, pb.FetchRosterResponse):

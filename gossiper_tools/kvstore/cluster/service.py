@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from antientropy.repair.participant.statuses import ErrorTranslator
+from antientropy.repair.rpc.statuses import ErrorTranslator
 from antientropy.repair.rpc.transport import Method, MethodKind, Service
 from gossiper_tools.kvstore.v1 import cluster_pb2 as pb
 

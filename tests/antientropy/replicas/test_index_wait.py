@@ -44,7 +44,7 @@ async def test_coordinator_waits_while_index_build_makes_progress() -> None:
     remote = BlockedStore()
     remote.apply(make_rows(100))
     async with memory_cluster(MemoryRowStore(), remote) as nodes:
-        replica = nodes[1].service._replicas["kv"]
+        replica = nodes[1].service.node.replicas["kv"]
 
         def advance(crossing: Crossing) -> None:
             if crossing.is_request and crossing.method == "Compare":

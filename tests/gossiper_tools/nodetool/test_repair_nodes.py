@@ -157,7 +157,7 @@ async def test_cancelled_repair_leaves_no_sessions() -> None:
         repair_result = await operator.wait_for_exit(process)
         history = await operator.run("repair_admin", "history")
         async with asyncio.timeout(20):
-            while any(len(node.service.peer_service._registry.sessions) for node in operator.cluster.nodes):
+            while any(len(node.service.node.sessions) for node in operator.cluster.nodes):
                 await asyncio.sleep(0.01)
     assert cancel_result.out.startswith(f"Cancelled {repair_id[:8]} (kv, at ")
     repair_result.assert_error(1, "cancelled")

@@ -2,17 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
 import grpc
 
 from antientropy.errors import PeerMessageError, PlacementError, StoreClosedError, StoreError, StoreFullError
-from antientropy.repair.participant.sessions import make_session_lost_error, make_shutdown_error
+from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.transport import CallError
 from peerkit.logs import LogLimiter, get_logger
 
 logger = get_logger(__name__)
+
+
+def make_session_lost_error() -> CallError:
+    """Return the error for a request whose session is not open."""
+    return CallError(
+        grpc.StatusCode.ABORTED,
+        "unknown repair session: it was closed, its lease expired, or this node was restarted",
+    )
+
+
+def make_late_request_error() -> CallError:
+    """Return the error for a request that arrives after a newer request of the same session."""
+    return CallError(grpc.StatusCode.ABORTED, "late request: the repair session has already handled a newer one")
+
+
+def make_shutdown_error() -> CallError:
+    """Return the error for a request that arrives while the node is shutting down."""
+    return CallError(grpc.StatusCode.UNAVAILABLE, "this node is shutting down")
+
+
+def check_served(keyspace: str, served: Collection[str]) -> str:
+    """Return the keyspace that a request names, or raise ``CallError`` unless it is one of ``served``."""
+    if codec.check_keyspace(keyspace) not in served:
+        raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
+    return keyspace
 
 
 class ErrorTranslator:
