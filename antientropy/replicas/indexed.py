@@ -514,8 +514,17 @@ class BaseReplica(ABC):
             self._is_growing = False
 
     @abstractmethod
-    async def apply_rows(self, rows: RowBatch, skipped: SkippedRows, run_in_thread: ThreadRunner) -> int:
-        """Store rows that a peer has sent, add the rejected ones to ``skipped``, and return the number of changes."""
+    async def apply_rows(
+        self,
+        rows: RowBatch,
+        skipped: SkippedRows,
+        run_in_thread: ThreadRunner,
+        count_rows: Callable[[int], object] = int,
+    ) -> int:
+        """Store a peer's rows, add the rejected ones to ``skipped``, and return the number of changes.
+
+        ``count_rows`` receives the size of each step, and may count a row twice.
+        """
 
     def to_application_key(self, key: bytes) -> str | bytes | int:
         """Return a stored key as the application knows it, for reports."""
@@ -685,9 +694,16 @@ class Replica(BaseReplica):
                 self._open_future = self._worker.submit(self.open)
             return self._open_future
 
-    async def apply_rows(self, rows: RowBatch, skipped: SkippedRows, run_in_thread: ThreadRunner) -> int:
-        """Store rows that a peer has sent, add the rejected ones to ``skipped``, and return the number of changes."""
+    async def apply_rows(
+        self,
+        rows: RowBatch,
+        skipped: SkippedRows,
+        run_in_thread: ThreadRunner,
+        count_rows: Callable[[int], object] = int,
+    ) -> int:
+        """Store rows that a peer has sent, in one step."""
         changed_count: int = await run_in_thread(apply_rows, self.store, rows, skipped)
+        count_rows(changed_count)
         return changed_count
 
     async def prepare(self, lease: Lease, count_rows: Callable[[int], None]) -> None:  # noqa: ARG002 - it always fails

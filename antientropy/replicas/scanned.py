@@ -103,10 +103,16 @@ class ScannedReplica(BaseReplica):
         """The counts of the current copy."""
         return self.store.counts
 
-    async def apply_rows(self, rows: RowBatch, skipped: SkippedRows, run_in_thread: ThreadRunner) -> int:
+    async def apply_rows(
+        self,
+        rows: RowBatch,
+        skipped: SkippedRows,
+        run_in_thread: ThreadRunner,
+        count_rows: Callable[[int], object] = int,
+    ) -> int:
         """Merge rows into the application's store, and return the number of those that were newer."""
         valid_rows = await run_in_thread(drop_oversized, rows, self.store.value_bytes_max, skipped)
-        return await self.store.merge(valid_rows, skipped)
+        return await self.store.merge(valid_rows, skipped, count_rows)
 
     def to_application_key(self, key: bytes) -> str | bytes | int:
         """Return a key with the type that the application gave it."""

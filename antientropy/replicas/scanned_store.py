@@ -139,8 +139,6 @@ class ScannedStore:
         self._logged_count = 0
         self.counts = MergeCounts()
         """The counts for the current copy. Each copy has its own, so a later repair cannot change those of this one."""
-        self.on_merged: Callable[[], None] = lambda: None
-        """Called after each successful call of ``merge``. A repair reports progress only after many of them."""
 
     # --- scanning ---
 
@@ -191,12 +189,13 @@ class ScannedStore:
 
     # --- merging ---
 
-    async def merge(self, rows: RowBatch, skipped: SkippedRows) -> int:
+    async def merge(self, rows: RowBatch, skipped: SkippedRows, count_rows: Callable[[int], object] = int) -> int:
         """Pass the rows that are newer than the copy to the application, and then add them to the copy.
 
         Args:
             rows: Rows that are within the limits of size.
             skipped: Receives the rows that conflict, or that ``merge`` rejects.
+            count_rows: Receives the size of each successful call.
 
         Returns:
             The number of rows that ``merge`` has accepted.
@@ -210,20 +209,23 @@ class ScannedStore:
         merged = newer
         for call in await run_blocking(lambda: _split_into_calls(newer, _sort_by_key(newer, range(len(newer))))):
             if await self._call_merge(newer, call) is not None:
-                merged = await self._merge_halves(newer, skipped)
+                merged = await self._merge_halves(newer, skipped, count_rows)
                 break
+            count_rows(len(call))
         await run_blocking(self._add_to_copy, merged, skipped)
         return len(merged)
 
-    async def _merge_halves(self, rows: RowBatch, skipped: SkippedRows) -> RowBatch:
+    async def _merge_halves(
+        self, rows: RowBatch, skipped: SkippedRows, count_rows: Callable[[int], object]
+    ) -> RowBatch:
         """Apply rule 6, and return the rows that ``merge`` has accepted."""
         calls, is_merged = _split_into_calls(rows, range(len(rows))), np.ones(len(rows), np.bool_)
         while calls:
             call = calls.pop()
             error = await self._call_merge(rows, _sort_by_key(rows, call))
             if error is None:
-                continue
-            if middle := len(call) // 2:
+                count_rows(len(call))
+            elif middle := len(call) // 2:
                 calls += call[middle:], call[:middle]
             else:
                 is_merged[call[0]] = False
@@ -242,7 +244,6 @@ class ScannedStore:
             raise
         if error is None:
             self._failing_since = math.inf
-            self.on_merged()
             return None
         # A database that is down must not be called once for every row.
         now = asyncio.get_running_loop().time()

@@ -53,9 +53,9 @@ def tolerate_rows(report: CopyReport, *arguments: Any) -> str:
     return "" if 0 < report.merges.rejected <= 10 else find_fault(report, *arguments)
 
 
-async def demand_completion(*arguments: Any) -> tuple[CopyReport, str]:
-    report, message = await repair(*arguments)
-    return report if "successfully" in message else CopyReport(), message
+async def demand_completion(*arguments: Any) -> tuple[Any, CopyReport, bool]:
+    result, report, is_repeated = await repair(*arguments)
+    return result, report if "successfully" in result.message else CopyReport(), is_repeated
 
 
 async def confirm_while_stopping(receiver: PushReceiver, versions: list[int], *fields: bytes) -> str:

@@ -11,8 +11,8 @@ import pytest
 
 from antientropy.core.repair import SessionStateMachine
 from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
-from antientropy.repair.coordinator.handoff import Handoff
-from antientropy.repair.membership import SelectedRange
+from antientropy.repair.models import SelectedRange
+from antientropy.repair.outcome import Outcome
 from antientropy.repair.placement import Placement
 from antientropy.replicas.application import StoreAdapter
 from antientropy.replicas.scanned_store import ScannedStore
@@ -22,7 +22,7 @@ from tests.simulation.run import run_seed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-record_response, finish, scan = BatchClient._record_response, Handoff.finish, StoreAdapter.scan
+record_response, list_settled, scan = BatchClient._record_response, Outcome.list_settled, StoreAdapter.scan
 check_merged_rows = ScannedStore.check_merged_rows
 
 
@@ -33,12 +33,13 @@ def overlook_strays(client: BatchClient, peer: str, results: list[ValidatedRange
     record_response(client, peer, results, response)
 
 
-async def trust_absent_owners(handoff: Handoff, synced: list[SelectedRange], *arguments: Any) -> object:
-    return await finish(handoff, [replace(part, peers=part.replicas) for part in synced], (), arguments[-1])
+def trust_absent_owners(outcome: Outcome) -> list[SelectedRange]:
+    synced = [replace(part, peers=part.replicas) for part in outcome.synced]
+    return list_settled(replace(outcome, synced=synced, failed_peers={}))
 
 
-async def trust_failed_owners(handoff: Handoff, synced: list[SelectedRange], *arguments: Any) -> object:
-    return await finish(handoff, synced, (), arguments[-1])
+def trust_failed_owners(outcome: Outcome) -> list[SelectedRange]:
+    return list_settled(replace(outcome, failed_peers={}))
 
 
 async def tolerate_absent_rows(store: ScannedStore, count_rows: Any, **_: bool) -> None:
@@ -57,8 +58,8 @@ DEFECTS = {
     "a node with strays receives rows": ((SessionStateMachine, "is_receiver", lambda *_: True), 1, "unowned_merge"),
     "a participant may name other owners": ((Placement, "find_objections", lambda *_: {}), 0, "unowned_merge"),
     "the owners may change in a repair": ((Placement, "describe_change", lambda *_: ""), 47, "false_completion"),
-    "some owners are enough for a drop": ((Handoff, "finish", trust_absent_owners), 3, "early_drop"),
-    "an owner that has failed counts": ((Handoff, "finish", trust_failed_owners), 1, "early_drop"),
+    "some owners are enough for a drop": ((Outcome, "list_settled", trust_absent_owners), 3, "early_drop"),
+    "an owner that has failed counts": ((Outcome, "list_settled", trust_failed_owners), 1, "early_drop"),
     "merge may omit rows": ((ScannedStore, "check_merged_rows", tolerate_absent_rows), 94, "early_drop"),
     "a drop may outlast its turn": ((StoreAdapter, "scan", scan_during_drop), 21, "lost_row"),
 }

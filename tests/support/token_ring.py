@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from random import Random
@@ -25,8 +25,8 @@ from antientropy import (
     token_of,
 )
 from antientropy.core.tokens import TOKEN_MAX
-from antientropy.repair.coordinator.coordinator import RepairedCallback
-from antientropy.repair.membership import Membership, ReplicatedRange, SelectedRange, select_ranges
+from antientropy.repair.membership import Membership, ReplicatedRange, select_ranges
+from antientropy.repair.models import SelectedRange
 from antientropy.repair.rpc.memory import MemoryPeerTransport, serve
 from peerkit.rpc.fake_network import MemoryNetwork
 
@@ -202,14 +202,16 @@ class TokenRing:
     async def repair(self, endpoint: str, options: RepairOptions | None = None) -> RepairUpdate:
         return [update async for update in self.services[endpoint].repair("kv", options)][-1]
 
-    async def synchronize(self, endpoint: str, on_synced: RepairedCallback, *, primary_only: bool) -> RepairUpdate:
+    async def synchronize(
+        self, endpoint: str, on_synced: Callable[[Sequence[SelectedRange]], Awaitable[None]], *, primary_only: bool
+    ) -> RepairUpdate:
         """Repair, and pass the ranges that are then in sync on all of their replicas to `on_synced`."""
-
-        async def report(ranges: Sequence[SelectedRange]) -> None:
-            await on_synced([part for part in ranges if len(part.peers) == len(part.replicas) - 1])
-
-        ranges = select_ranges("kv", RepairOptions(primary_only=primary_only), self.views[endpoint])
-        return [update async for update in self.services[endpoint].synchronize("kv", ranges, report)][-1]
+        ranges, count = select_ranges("kv", RepairOptions(primary_only=primary_only), self.views[endpoint]), 0
+        async for update in self.services[endpoint].synchronize("kv", ranges):
+            if update.outcome and (confirmed := update.outcome.confirmed[count:]):
+                count += len(confirmed)
+                await on_synced([part for part in confirmed if len(part.peers) == len(part.replicas) - 1])
+        return update
 
     async def run_round(self, *, hands_off: bool = False) -> list[str]:
         """Let two hours pass, repair all primary ranges, purge, and return the outcomes that are not complete."""

@@ -170,7 +170,7 @@ def _observe_coordinators(report: Report, counts: Counter[str], scopes: dict[int
 
     with (
         patch.object(RepairCoordinator, "run", run_observed_repair),
-        patch("antientropy.repair.coordinator.coordinator.RepairSession", ObservedSession),
+        patch("antientropy.repair.coordinator.comparison.RepairSession", ObservedSession),
         patch.object(MemoryConnection, "unary", send_observed),
     ):
         yield

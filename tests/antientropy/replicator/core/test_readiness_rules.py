@@ -183,7 +183,7 @@ def test_report_lists_the_sent_rows_until_there_are_too_many() -> None:
 
 def test_report_of_a_repair_that_has_not_started_claims_nothing() -> None:
     outcome = CopyReport()
-    assert (outcome.is_repair_complete, outcome.differing_count, outcome.merges.tokens) == (False, 0, set())
+    assert (outcome.compared, outcome.merges.tokens) == (set(), set())
 
 
 @pytest.mark.parametrize(("complete_to", "expected"), [(TOKEN_MAX, 3), (100, None)])

@@ -1,0 +1,342 @@
+"""Validates all ranges that this node coordinates at once, and runs sessions for those that differ.
+
+1. The differing ranges that have the same participants share one session, because a session costs about ten round trips
+   however small it is. Only a range that cuts a partition has its own. Validation, confirmation, faults and the history
+   remain per range.
+2. A fault concerns only its range. A shared session cannot tell which range that is, so it is discarded after a fault,
+   and its ranges are repeated one by one. The same happens if another repair keeps it waiting.
+3. A replica that does not respond is skipped in all later sessions, so a dead node causes timeouts only once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from antientropy.core.modes import RepairMode
+from antientropy.core.tokens import (
+    PARTITION_LEVEL,
+    TOKEN_MAX,
+    TokenRange,
+    TokenSet,
+    find_edges,
+)
+from antientropy.core.tombstones import versions_in_partitions
+from antientropy.errors import RangeLeasedError, StaleReplicaError, StoreCorruptError
+from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
+from antientropy.repair.coordinator.context import RepairContext
+from antientropy.repair.coordinator.session import RepairSession, SessionResult
+from antientropy.repair.history import RepairedRange
+from antientropy.repair.models import (
+    RepairState,
+    SelectedRange,
+)
+from antientropy.replicas.watermarks import compute_repair_version
+
+_Group = list[ValidatedRange]
+"""The ascending ranges of one session."""
+
+#: The interval at which a long repair confirms its finished ranges. Each confirmation costs every replica an fsync.
+_CONFIRM_INTERVAL_SECONDS: Final = 2.0
+#: The base of the exponential, randomized backoff while another repair holds a range.
+_BACKOFF_BASE_SECONDS: Final = 0.5
+#: The maximum backoff while another repair holds a range.
+_BACKOFF_SECONDS_MAX: Final = 8.0
+#: How long a shared session waits for another repair. That usually ends sooner, or else holds only some of the ranges.
+_SHARED_WAIT_SECONDS: Final = 5.0
+_CONFLICT_REASON: Final = "rows with the same version conflict"
+
+
+class _RingChanged(Exception):  # noqa: N818 - it becomes a fault in the report, and never reaches the caller
+    """A range no longer has the replicas that were selected for it."""
+
+
+@dataclass(slots=True)
+class _LeaseWait:
+    """The conflicts with other repairs since a session last finished."""
+
+    started_at: float
+    conflict_count: int = 0
+    """The number of conflicts since the last backoff."""
+    backoff_seconds: float = _BACKOFF_BASE_SECONDS
+
+
+class Comparison:
+    """Makes the replicas of a repair's ranges equal, and records the result in its outcome. Call :meth:`run` once."""
+
+    def __init__(self, context: RepairContext) -> None:
+        self._context, self._progress, self._outcome = context, context.progress, context.outcome
+        self._finished_count = self._unequal_count = 0
+        """The progress, in ranges that differ. Equal ranges take no time, so they would make it jump at the start."""
+        self._unconfirmed: list[ValidatedRange] = []
+        """The repaired ranges that have yet to be confirmed."""
+        self._reviewed_count = 0
+        """The number of synced ranges that :meth:`confirm` has handled."""
+        self._repaired_version = compute_repair_version(context.node.config, self._progress.started_at)
+        """The repaired watermark to record if this repair completes, or 0 if versions are not timestamps."""
+        self._batch_client = BatchClient(context, self._repaired_version)
+
+    async def run(self) -> None:
+        """Compare the ranges, and stream the rows that differ."""
+        unequal_ranges = await self._validate()
+        await self._repair_unequal_ranges(unequal_ranges)
+        if unequal_ranges and self._outcome.allows_stray_rows:
+            await self._compare_roots()  # A peer may have learned of other owners during the sessions.
+
+    async def _compare_roots(self) -> list[ValidatedRange]:
+        """Compare the roots of all ranges, and record the peers that fail or object."""
+        results, failures = await self._batch_client.validate(self._outcome.failed_peers)
+        self._context.exclude_peers(failures)
+        for result in results:
+            for endpoint, reason in result.objections.items():
+                self._context.add_fault(result.selection, reason, endpoint=endpoint)
+        return results
+
+    async def _validate(self) -> list[ValidatedRange]:
+        """Compare the roots of all ranges, confirm those that are equal, and return the others."""
+        context = self._context
+        self._progress.set_state(RepairState.COMPARING)
+        unequal_ranges = []
+        for result in await self._compare_roots():
+            if result.peers and not result.is_equal:
+                unequal_ranges.append(result)
+                continue
+            self._outcome.participants.update(result.peers)
+            self._outcome.copy.compared.update(result.peers)
+            self._progress.add_pairs(compared=len(result.peers), equal=len(result.peers))
+            if result.is_equal:
+                self._mark_repaired(result)
+        for endpoint in sorted(self._outcome.participants.difference(*(result.peers for result in unequal_ranges))):
+            self._progress.report_detail(
+                f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {context.keyspace}"
+            )
+        self._unequal_count = len(unequal_ranges)
+        self._progress.set_fraction_done(0.0)  # This publishes the new state and the counters.
+        await self.confirm()
+        return unequal_ranges
+
+    async def _repair_unequal_ranges(self, results: Sequence[ValidatedRange]) -> None:
+        """Run a session for each group of ranges. A group that another repair holds is tried again after the others."""
+        clock = asyncio.get_running_loop().time
+        queue, confirmed_at = deque(_group_ranges(results)), clock()
+        wait: _LeaseWait | None = None
+        while queue:
+            group = queue.popleft()
+            try:
+                is_finished = await self._repair_group(group)
+            except RangeLeasedError as error:
+                # The wait starts now, because a session may have run for long before it met the lease.
+                wait = wait or _LeaseWait(clock())
+                self._requeue(queue, group, error, wait)
+                if queue and wait.conflict_count >= len(queue):
+                    await self._back_off(error, wait)
+                    # The ranges that are left are probably all held by one session, and become free together.
+                    queue = deque(_group_ranges([result for group in queue for result in group]))
+                continue
+            wait = None
+            if not is_finished:
+                self._progress.report_detail(
+                    f"A session for {len(group)} ranges had a fault; repeating them one by one"
+                )
+                queue.extendleft([result] for result in reversed(group))
+                continue
+            for result in group:
+                result.differences.release_tokens()
+            self._finished_count += len(group)
+            self._progress.set_fraction_done(self._finished_count / self._unequal_count)
+            if clock() - confirmed_at >= _CONFIRM_INTERVAL_SECONDS:
+                await self.confirm()
+                confirmed_at = clock()
+        await self.confirm()
+
+    def _requeue(self, queue: deque[_Group], group: _Group, error: RangeLeasedError, wait: _LeaseWait) -> None:
+        """Decide how to continue with a group of which another repair holds at least one range."""
+        waited_seconds = asyncio.get_running_loop().time() - wait.started_at
+        reason = f"{error}; wait for that repair to finish, or cancel it"
+        if waited_seconds < (_SHARED_WAIT_SECONDS if len(group) > 1 else self._context.wait_seconds):
+            if not wait.conflict_count:
+                # Two repairs that took their ranges in the same order would conflict in every one of them.
+                self._context.node.random.shuffle(queue)
+            queue.append(group)
+            wait.conflict_count += 1
+        elif len(group) > 1:
+            # One leased range must not keep the others waiting.
+            queue.extend([result] for result in group)
+        elif error.endpoint:
+            # A faulty peer must not block the repair of the other replicas for longer than the caller allows.
+            self._context.add_fault(group[0].selection, f"was skipped: {reason}", endpoint=error.endpoint)
+            group[0].peers.remove(error.endpoint)
+            queue.appendleft(group)
+        else:
+            self._context.add_fault(group[0].selection, reason)
+
+    async def _back_off(self, error: RangeLeasedError, wait: _LeaseWait) -> None:
+        if wait.backoff_seconds == _BACKOFF_BASE_SECONDS:
+            self._progress.report_wait(str(error))
+        await self.confirm()
+        wait.conflict_count, wait.backoff_seconds = 0, min(2 * wait.backoff_seconds, _BACKOFF_SECONDS_MAX)
+        # Randomize the delay so that two conflicting repairs do not keep blocking each other.
+        await asyncio.sleep(wait.backoff_seconds * (0.1 + 0.9 * self._context.node.random.random()))
+
+    async def _repair_group(self, group: _Group) -> bool:
+        """Run the sessions of a group, usually a single one, and record the outcome of each range.
+
+        Returns:
+            False if the group has several ranges and there was a fault. They then have no outcome yet.
+
+        Raises:
+            RangeLeasedError: Another repair holds one of the ranges.
+        """
+        try:
+            session = await self._run_sessions(group)
+        except StaleReplicaError as error:
+            self._record_stale(error)
+            return self._give_up(group, error)
+        except (_RingChanged, StoreCorruptError) as error:
+            return self._give_up(group, error)
+        if session is None:
+            return True
+        self._context.exclude_peers(
+            {endpoint: session.failures[endpoint] for endpoint in sorted(session.unresponsive_peers)}
+        )
+        if not session.final_step.complete or session.failures.keys() != session.unresponsive_peers:
+            if len(group) > 1:
+                return False
+            self._record_session_faults(group[0].selection, session)
+        self._outcome.participants.update(session.peers)
+        if session.final_step.lacking_count is not None:
+            self._outcome.copy.compared.update(session.peers)
+            self._outcome.copy.lacking_count += session.final_step.lacking_count
+            self._outcome.copy.oversized |= session.peers_with_unsent_rows
+        for (source, target), sums in session.previews.items():
+            self._progress.add_preview(source, target, sums)
+        for result in group:
+            self._record_result(result, session)
+        return True
+
+    def _give_up(self, group: _Group, error: Exception) -> bool:
+        """Record ``error`` as the fault of a single range. Return False for several, because any may be the cause."""
+        if len(group) == 1:
+            self._context.add_fault(group[0].selection, str(error))
+        return len(group) == 1
+
+    async def _run_sessions(self, group: _Group) -> SessionResult | None:
+        """Return the outcome of the last session that ``group`` needs, or None if none of its peers is left.
+
+        Raises:
+            _RingChanged: One of the ranges no longer has the same replicas.
+        """
+        context = self._context
+        tokens = TokenSet.of(*(result.selection.token_range for result in group))
+        peers = sorted(endpoint for endpoint in group[0].peers if endpoint not in self._outcome.failed_peers)
+        watermarks = {endpoint: self._batch_client.peer_watermarks[endpoint] for endpoint in peers}
+        start, end = self._finished_count, self._finished_count + len(group)
+        while True:
+            # The session takes its lease before it first waits, so no range can be dropped after this check.
+            for result in group:
+                if reason := self._context.describe_change(result.selection):
+                    raise _RingChanged(reason)
+            if not peers:
+                return None
+            session = await RepairSession(
+                context,
+                self._progress,
+                tokens,
+                watermarks,
+                differences=[result.differences for result in group],
+                fraction_span=(start / self._unequal_count, end / self._unequal_count),
+                send_only=group[0].selection.send_only,
+            ).run()
+            # A peer that has failed in one part of the tokens must not count as in sync because of the next part.
+            if session.final_step.resume_at is None or session.failures:
+                return session
+            tokens = TokenSet.of(*tokens.clip([TokenRange(session.final_step.resume_at, TOKEN_MAX)]))
+
+    def _record_session_faults(self, selection: SelectedRange, session: SessionResult) -> None:
+        for endpoint, reason in session.failures.items():
+            if endpoint not in session.unresponsive_peers:
+                self._context.add_fault(selection, reason, endpoint=endpoint)
+        for error in session.stale_peers.values():
+            self._record_stale(error)
+        for reason in session.skipped_rows:
+            self._context.add_fault(selection, reason)
+        if not session.final_step.complete and not session.skipped_rows:
+            self._context.add_fault(selection, "too many rows differ to fix in one repair; run the repair again")
+
+    def _record_stale(self, error: StaleReplicaError) -> None:
+        self._outcome.stale_replicas[str(error)] = error.stale_endpoint, error.purged_endpoint
+
+    def _record_result(self, result: ValidatedRange, session: SessionResult) -> None:
+        selection, mode = result.selection, self._context.options.mode
+        final_step = session.final_step.within(selection.token_range)
+        self._progress.add_pairs(compared=len(session.peers), equal=len(set(session.peers) - result.differences.peers))
+        if final_step.remaining is not None and len(final_step.remaining.tokens):
+            if final_step.complete and not selection.send_only and mode is RepairMode.REPAIR:
+                self._progress.report_detail(
+                    f"Tokens {selection.token_range} were written to during this repair; "
+                    "normal replication will sync them"
+                )
+            # The replica that receives a conflicting row reports it, but one that only sends receives none.
+            if final_step.remaining.conflicting.any() and self._context.replica.rejects_conflicts:
+                if mode is RepairMode.PULL:
+                    self._context.add_fault(selection, f"{_CONFLICT_REASON}; repair without --pull to name all")
+                elif mode is RepairMode.REPAIR and selection.send_only:
+                    self._context.add_fault(
+                        selection, f"{_CONFLICT_REASON}; write the right values with higher versions"
+                    )
+        result.peers = list(session.peers)
+        result.purge_watermarks = versions_in_partitions(session.purge_watermarks, result.partitions)
+        if final_step.complete and selection.send_only and not self._context.node.membership.allows_stray_rows:
+            # A confirmation would permit purging tombstones that a send-only replica lacks, and it may yet stay.
+            self._outcome.synced.append(replace(selection, peers=tuple(sorted(result.peers))))
+        elif final_step.complete and (not self._repaired_version or final_step.is_settled(self._repaired_version)):
+            self._mark_repaired(result)
+
+    # --- confirmation ---
+
+    def _mark_repaired(self, result: ValidatedRange) -> None:
+        """Record a synced range, and queue it for confirmation if all of its replicas participated."""
+        self._outcome.synced.append(replace(result.selection, peers=tuple(sorted(result.peers))))
+        if result.includes_all_replicas and set(result.peers) == set(result.selection.peers):
+            self._unconfirmed.append(result)
+
+    async def confirm(self) -> None:
+        """Record the ranges that are synced so far on their replicas and in the history, unless a check is due."""
+        if not self._outcome.is_checked:
+            return
+        context = self._context
+        unconfirmed, self._unconfirmed = self._unconfirmed, []
+        results = []
+        for result in sorted(unconfirmed, key=lambda result: result.selection.token_range):
+            if reason := self._context.describe_change(result.selection):
+                self._context.add_fault(result.selection, reason)
+            else:
+                results.append(result)
+        await self._batch_client.confirm(results)
+        for result in results:
+            entry = RepairedRange(
+                token_range=result.selection.token_range,
+                replicas=tuple(sorted(result.selection.replicas)),
+                repaired_at=self._progress.started_at,
+                differences=result.differences.rows,
+            )
+            context.node.history.add_range(context.keyspace, entry)
+        synced, self._reviewed_count = self._outcome.synced[self._reviewed_count :], len(self._outcome.synced)
+        if confirmed := [part for part in synced if not context.describe_change(part)]:
+            self._outcome.confirmed += sorted(confirmed, key=lambda part: part.token_range)
+            self._progress.set_fraction_done(0.0)  # This publishes an update, whose reader may wait for the ranges.
+
+
+def _group_ranges(results: Sequence[ValidatedRange]) -> list[_Group]:
+    """Group the ranges that have the same peers, of which the same ones only send."""
+    alone: list[_Group] = []
+    shared: dict[tuple[frozenset[str], tuple[str, ...]], _Group] = {}
+    for result in sorted(results, key=lambda result: result.selection.token_range):
+        if find_edges(result.selection.token_range, PARTITION_LEVEL):
+            alone.append([result])  # The gaps of a token set are whole partitions.
+        else:
+            shared.setdefault((frozenset(result.peers), result.selection.send_only), []).append(result)
+    return [*shared.values(), *alone]
