@@ -111,7 +111,7 @@ TARGETS: Final = {
     ),
     "replicator_triggers": ("antientropy/replicator/triggers.py", "antientropy/replicator/test_repair_rules.py"),
     "replicator_service": (
-        "antientropy/replicator/service.py",
+        "antientropy/replicator/repairs.py",
         "antientropy/replicator/test_repairs_of_stores.py antientropy/replicator/test_summaries.py",
     ),
     "scanned": (

@@ -23,8 +23,8 @@ from antientropy.replicator.core.outbox import Entry
 from antientropy.replicator.filling import Filler
 from antientropy.replicator.handover import FLUSH_SECONDS, Handover, Successor
 from antientropy.replicator.pushes import PushSender, RowQueue
+from antientropy.replicator.repairs import StoreRepairs
 from antientropy.replicator.replicas import Stores, has_stopped, is_up
-from antientropy.replicator.service import ReplicatorService
 from antientropy.replicator.status import SharedStatus
 from antientropy.replicator.triggers import RepairTriggers
 from gossiper import AsyncGossiper
@@ -40,7 +40,7 @@ class Runner:
     def __init__(
         self,
         member: AsyncGossiper,
-        service: ReplicatorService,
+        repairs: StoreRepairs,
         keyspace: str,
         written: RowQueue,
         *,
@@ -48,26 +48,26 @@ class Runner:
         serve_stale: bool,
         hand_over: bool,
     ) -> None:
-        self._member, self._service, self._keyspace, self._written = member, service, keyspace, written
+        self._member, self._repairs, self._keyspace, self._written = member, repairs, keyspace, written
         self._hands_over = hand_over and interval_seconds is not None
         self._handed_over_offset = 0
-        self._shared = service.statuses[keyspace] = SharedStatus(
+        self._shared = repairs.statuses[keyspace] = SharedStatus(
             member, keyspace, interval_seconds, member.environment.wall_clock
         )
-        self._application = service.get_replica(keyspace).application
-        self.sender: Final = PushSender(keyspace, written, self._shared, service.metrics)
+        self._application = repairs.get_replica(keyspace).application
+        self.sender: Final = PushSender(keyspace, written, self._shared, repairs.service.metrics)
         self._receiver, self._stopped = PushReceiver(self._application), asyncio.Event()
-        copier = Copier(service, keyspace, self._push)
+        copier = Copier(repairs, keyspace, self._push)
         # This precedes the task, so that the member is not ready for a moment before its store is filled.
-        self._filler = Filler(service, keyspace, copier, serve_stale=serve_stale)
+        self._filler = Filler(repairs, keyspace, copier, serve_stale=serve_stale)
         self._successor = Successor(member, keyspace, copier)
         if interval_seconds is None:
             self._filler.close()
             self._successor.close()
-        self._remove_gauges = service.metrics.add_source(self._collect_gauges)
+        self._remove_gauges = repairs.service.metrics.add_source(self._collect_gauges)
         member.handler(build_handler_name(keyspace, "describe"))(self._describe)
         member.handler(build_handler_name(keyspace, "push"))(self._receiver)
-        service.handovers.append(self._hand_over)
+        repairs.handovers.append(self._hand_over)
         self._stopping_since: float | None = None
         self._repair_tasks: list[asyncio.Task[None]] = []
         self._task = asyncio.create_task(self._log_errors(self._replicate), name=f"replicator {keyspace}")
@@ -103,7 +103,7 @@ class Runner:
 
     async def _start_repairs(self) -> None:
         await self._filler.closed.wait()
-        repair = partial(self._service.repair, self._keyspace)
+        repair = partial(self._repairs.repair, self._keyspace)
         await RepairTriggers(self._member, self._keyspace, self._shared, repair).run()
 
     async def _log_errors(self, work: Callable[[], Awaitable[None]]) -> None:
@@ -146,8 +146,8 @@ class Runner:
     async def stop(self) -> None:
         """Hand over all keyspaces of the member unless that has been done, and end the tasks of this one."""
         member, grace_seconds = self._member, self._member.config.shutdown_grace_seconds
-        handovers = self._service.handovers.copy()
-        self._service.handovers.clear()
+        handovers = self._repairs.handovers.copy()
+        self._repairs.handovers.clear()
         try:
             await asyncio.gather(*map(self._log_errors, handovers))
         finally:
@@ -165,5 +165,6 @@ class Runner:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
             self._filler.close()
+            del self._repairs.statuses[self._keyspace]
             if self._shared.status.is_requested:  # The others must learn of a miss, because this member cannot repair.
                 await self._shared.publish()

@@ -40,7 +40,7 @@ def get_scan_count() -> int:
 
 def is_settled() -> bool:
     """Return whether the store of this process is filled, and no repair is running or due."""
-    shared = Node.replicator._service.statuses["kv"]  # noqa: SLF001 - no public call reports this
+    shared = Node.replicator._repairs.statuses["kv"]  # noqa: SLF001 - no public call reports this
     return not (Node.gossiper.not_ready_reason() or shared.status.is_owed or shared.is_repairing)
 
 

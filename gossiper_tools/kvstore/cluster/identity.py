@@ -26,7 +26,7 @@ import grpc
 from antientropy.errors import PeerMessageError
 from antientropy.gossip import GONE_STATUSES
 from antientropy.repair.rpc.transport import CallError
-from antientropy.service import RepairService
+from antientropy.service.api import RepairService
 from gossiper import AsyncGossiper, GossipError, LifecycleError, Status
 from gossiper_tools.kvstore.cluster import codec
 from gossiper_tools.kvstore.cluster.core.quorum import count_majority

@@ -16,7 +16,7 @@ from antientropy import RepairError, RepairState, RepairUpdate
 from antientropy.errors import RepairRequestError, StoreError
 from antientropy.gossip import build_gossip_key
 from antientropy.repair.models import RepairStatistics
-from antientropy.repair.node import finish_repair
+from antientropy.repair.running import finish_repair
 from antientropy.replicator.core.repair_status import DISTANCE_SECONDS_MIN, Attempt, RepairStatus
 from antientropy.replicator.status import SharedStatus
 from antientropy.replicator.triggers import RepairTriggers

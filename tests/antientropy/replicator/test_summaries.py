@@ -15,7 +15,7 @@ from gossiper.testing import MemoryCluster
 
 def get_service(store: Store) -> Any:
     """Return the service that the admin RPCs call. A member in virtual time has no gRPC port."""
-    return store.replicator._service
+    return store.replicator._repairs
 
 
 async def summarize(store: Store) -> Any:

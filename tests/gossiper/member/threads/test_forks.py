@@ -168,7 +168,7 @@ def test_active_fork_handlers_are_respected_and_reported_once(usage: str, settin
     assert result.stdout.strip() == setting
 
 
-@pytest.mark.parametrize("module", ["gossiper.transport.grpc", "peerkit.tls.credentials", "antientropy.service"])
+@pytest.mark.parametrize("module", ["gossiper.transport.grpc", "peerkit.tls.credentials", "antientropy.service.api"])
 def test_variable_is_set_while_grpc_is_imported(module: str) -> None:
     """Older versions of grpcio read the variable on import."""
     program = f"""

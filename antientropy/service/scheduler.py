@@ -7,16 +7,20 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from antientropy.core.arguments import check_type
 from antientropy.core.repair_schedule import RangeState, RepairSchedule, SchedulerSettings
 from antientropy.core.tokens import TokenRange, subtract
 from antientropy.errors import AntiEntropyError
 from antientropy.repair.models import RangeSummary, RepairOptions, RepairState, ScheduledRange, ScheduleStatus
-from antientropy.repair.node import RepairNode, check_service, finish_repair
+from antientropy.repair.running import finish_repair
+from antientropy.service.checks import check_service
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
+
+if TYPE_CHECKING:
+    from antientropy.service.api import RepairService
 
 logger = get_logger(__name__)
 
@@ -59,8 +63,9 @@ class RepairScheduler:
         True ('22:00-06:00',)
     """
 
-    def __init__(self, service: RepairNode, settings: SchedulerSettings | None = None) -> None:
-        self._service = check_service(service)
+    def __init__(self, service: RepairService, settings: SchedulerSettings | None = None) -> None:
+        check_service(service)
+        self._service = service
         check_type("settings", settings, SchedulerSettings | None)
         self._settings = SchedulerSettings() if settings is None else settings
         self._membership = service.membership

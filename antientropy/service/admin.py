@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from enum import Enum
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import grpc
 import grpc.aio
@@ -24,13 +24,24 @@ from antientropy.errors import (
     UnknownKeyspaceError,
 )
 from antientropy.limits import HISTORY_REPAIRS_MAX, KEYSPACE_BYTES_MAX, REPAIR_SECONDS_MAX, REPLICAS_MAX
-from antientropy.repair.auto_repair import RepairScheduler
-from antientropy.repair.models import RepairInfo, RepairOptions, RepairState, UpdateKind
-from antientropy.repair.node import RepairNode, check_service
+from antientropy.repair.models import (
+    RangeSummary,
+    RepairInfo,
+    RepairOptions,
+    RepairState,
+    RepairUpdate,
+    ReplicaDescription,
+    UpdateKind,
+)
+from antientropy.service.checks import check_service
+from antientropy.service.scheduler import RepairScheduler
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
 from peerkit.rpc.admission import require_admin
 from peerkit.rpc.channels import fill_message
+
+if TYPE_CHECKING:
+    from antientropy.service.api import RepairService
 
 MessageT = TypeVar("MessageT", bound=Message)
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -68,6 +79,21 @@ async def _abort_on_error(context: Context) -> AsyncIterator[None]:
         await context.abort(code, str(error))
 
 
+class Delegate(Protocol):
+    """Answers the requests that depend on what a replica is. The methods are those of ``RepairService``."""
+
+    async def describe(self, keyspace: str) -> ReplicaDescription:
+        """Describe the local replica of a keyspace."""
+
+    async def summarize(self, keyspace: str, *, ask_peers: bool = False) -> list[RangeSummary]:
+        """Report when each range was last repaired."""
+
+    def repair(
+        self, keyspace: str, options: RepairOptions | None = None, *, wait_seconds: float | None = None
+    ) -> AsyncGenerator[RepairUpdate, None]:
+        """Run a repair, and yield its updates."""
+
+
 class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
     """The gRPC service through which ``nodetool`` controls a :class:`RepairService`.
 
@@ -97,10 +123,12 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         nodetool can connect to 127.0.0.1:...
     """
 
-    def __init__(self, service: RepairNode, scheduler: RepairScheduler | None = None) -> None:
-        self._service = check_service(service)
+    def __init__(self, service: RepairService, scheduler: RepairScheduler | None = None) -> None:
+        check_service(service)
+        self._service = service
         if not (scheduler is None or hasattr(scheduler, "annotate")):
             raise TypeError(f"scheduler must be a RepairScheduler or None, got {type(scheduler).__name__}")
+        self.delegate: Delegate = service
         self._given_scheduler = scheduler
         self._clock = service.clock
 
@@ -129,7 +157,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
             The row and tombstone counts, the root hash and the replicas.
         """
         async with _abort_on_error(context):
-            replica = await self._service.describe(self._resolve_keyspace(request.keyspace))
+            replica = await self.delegate.describe(self._resolve_keyspace(request.keyspace))
             return pb.DescribeReplicaResponse(
                 keyspace=replica.keyspace,
                 row_count=replica.root.count,
@@ -252,7 +280,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
             if self._scheduler is not None:
                 await self._scheduler.refresh()
             for keyspace in keyspaces:
-                summaries = await self._service.summarize(keyspace, ask_peers=True)
+                summaries = await self.delegate.summarize(keyspace, ask_peers=True)
                 if self._scheduler is not None:
                     summaries = self._scheduler.annotate(summaries)
                 response.ranges.extend(encode_report(pb.RangeSummary(), summary) for summary in summaries)
@@ -340,7 +368,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         held_only: bool,  # noqa: ARG002 - a membership does not report the ranges of other nodes
     ) -> AsyncGenerator[pb.RepairUpdate, None]:
         # An operator's repair waits for other repairs until the deadline of its call cancels it.
-        async with aclosing(self._service.repair(keyspace, options, wait_seconds=REPAIR_SECONDS_MAX)) as updates:
+        async with aclosing(self.delegate.repair(keyspace, options, wait_seconds=REPAIR_SECONDS_MAX)) as updates:
             async for update in updates:
                 yield encode_report(pb.RepairUpdate(keyspace=keyspace), update)
 

@@ -36,9 +36,9 @@ from antientropy.errors import (
     StoreFullError,
     UnknownKeyspaceError,
 )
-from antientropy.repair import admin
 from antientropy.repair.models import FlowPreview, RangeSummary, RepairState, RepairStatistics, ScheduledRange
 from antientropy.repair.rpc.throttle import Throttle
+from antientropy.service import admin
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
 

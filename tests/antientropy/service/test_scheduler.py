@@ -252,7 +252,7 @@ async def test_failed_repair_is_reported_and_retried(tmp_path: Path) -> None:
         assert schedulers[0].status().ranges[0].failures == 0
 
 
-@patch("antientropy.repair.auto_repair.SCHEDULED_REPAIR_SECONDS_MAX", 0.3)
+@patch("antientropy.service.scheduler.SCHEDULED_REPAIR_SECONDS_MAX", 0.3)
 @pytest.mark.usefixtures("short_delays")
 async def test_timed_out_or_stopped_repair_releases_resources(tmp_path: Path) -> None:
     async with scheduled_cluster(tmp_path) as (cluster, schedulers):

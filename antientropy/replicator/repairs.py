@@ -1,4 +1,4 @@
-"""The repair service of a member's replicators, which repairs stores instead of members.
+"""The repairs of a member's replicators, whose replicas are stores and not members.
 
 These rules hold:
 
@@ -23,7 +23,6 @@ from antientropy.core.tokens import TokenRange
 from antientropy.errors import RepairRequestError
 from antientropy.repair.membership import get_aliases, select_ranges
 from antientropy.repair.models import RangeSummary, RepairOptions, RepairState, RepairUpdate, ReplicaDescription
-from antientropy.replicas.application import ApplicationStore
 from antientropy.replicas.scanned import ScannedReplica
 from antientropy.replicator.calls import is_receiving
 from antientropy.replicator.core.repair_status import RepairStatus
@@ -36,7 +35,7 @@ from antientropy.replicator.replicas import (
     is_up,
 )
 from antientropy.replicator.status import SharedStatus
-from antientropy.service import RepairService
+from antientropy.service.api import RepairService
 from gossiper import AsyncGossiper, EndpointView, Gossiper
 from peerkit.text import format_count
 
@@ -46,38 +45,29 @@ _STOPPED_NAMED_MAX: Final = 10
 _REPEATS_MAX: Final = 2
 
 
-class ReplicatorService(RepairService):
-    """Serves and repairs all keyspaces of one member. They share a service, because a port can serve only one.
+class StoreRepairs:
+    """Repairs all keyspaces of one member, also for nodetool. They share a service, because a port can serve only one.
 
     Attributes:
+        service: The service that runs the repairs.
         statuses: The shared status of each keyspace whose replicator has started.
         handovers: The function that hands over each keyspace. The first replicator that stops runs all of them.
     """
 
-    _gossiper: Gossiper | AsyncGossiper
-    _needs_all_rows = False  # Rows that expire must not make every repair partial.
-
     def __init__(self, gossiper: Gossiper | AsyncGossiper) -> None:
-        super().__init__({}, GossipMembership(gossiper), gossiper=gossiper)
+        self._gossiper = gossiper
+        self.service: Final = RepairService({}, GossipMembership(gossiper), gossiper=gossiper)
+        self.service.admin.delegate = self
         self.statuses: Final[dict[str, SharedStatus]] = {}
         self.handovers: Final[list[Callable[[], Awaitable[None]]]] = []
 
-    def add_keyspace(self, keyspace: str, store: ApplicationStore) -> None:
-        """Serve another keyspace from the next start of the gossiper."""
-        self._stores[keyspace] = store
-
     def get_replica(self, keyspace: str) -> ScannedReplica:
         """Return the replica of a keyspace, which lasts until the member stops."""
-        return cast("ScannedReplica", self.node.replicas[keyspace])
-
-    async def stop(self) -> None:
-        """Stop, and discard the statuses of this run."""
-        await super().stop()
-        self.statuses.clear()
+        return cast("ScannedReplica", self.service.node.replicas[keyspace])
 
     async def describe(self, keyspace: str) -> ReplicaDescription:
         """Describe the keyspace. Every member of a store holds all rows, and not only the one that a repair uses."""
-        description, stores = self._describe_placement(keyspace), Stores(self._gossiper, keyspace).list_all()
+        description, stores = await self.service.describe(keyspace), Stores(self._gossiper, keyspace).list_all()
         endpoints = sorted(view.endpoint for views in stores.values() for view in views if not has_stopped(view))
         return replace(description, held_ratios=dict.fromkeys(endpoints, 1.0))
 
@@ -93,15 +83,15 @@ class ReplicatorService(RepairService):
             repaired_at=completion.started_at / 1000 or None,
             purged_version=0,
             differences_last=completion.differences,
-            due_at=None if due_seconds is None else self.clock() + due_seconds,
+            due_at=None if due_seconds is None else self.service.clock() + due_seconds,
             incomplete=failed_at > completion.started_at or has_lost_coordinator,
         )
         return [summary]
 
     def _get_status(self, keyspace: str) -> SharedStatus:
-        self._get_replica(keyspace)
+        self.service.node.get_replica(keyspace)
         if keyspace not in self.statuses:
-            raise RepairRequestError(f"the replicator of keyspace {keyspace} is starting; try again")
+            raise RepairRequestError(f"the replicator of keyspace {keyspace} is starting or stopping; try again")
         return self.statuses[keyspace]
 
     async def repair(
@@ -112,16 +102,16 @@ class ReplicatorService(RepairService):
         wait_seconds: float | None = None,  # noqa: ARG002 - see rule 4
     ) -> AsyncGenerator[RepairUpdate, None]:
         """Repair the stores that ``options`` selects, by rule 1."""
-        self._check_started()
-        options = await self._resolve_options(keyspace, options)
+        self.service.check_started()
+        options = await self.service.resolve_options(keyspace, options)
         vanished: list[EndpointView] = []
-        with self._get_status(keyspace).announce_repair():
+        with (shared := self._get_status(keyspace)).announce_repair():
             for repeat_count in range(_REPEATS_MAX + 1):
                 peers, replaceable = self._choose_peers(keyspace, options, vanished), []
-                async with aclosing(self._repair_once(keyspace, options, peers)) as updates:
+                async with aclosing(self._repair_once(keyspace, shared, options, peers)) as updates:
                     async for update in updates:
                         if update.skipped and repeat_count < _REPEATS_MAX:
-                            replaceable = await self._find_replaceable(keyspace, peers, update)
+                            replaceable = await self._find_replaceable(keyspace, shared.member, peers, update)
                         if replaceable:
                             message = f"{replaceable[0].endpoint} has vanished; repeating the repair with its store"
                             yield RepairUpdate(update.repair_id, message, RepairState.PREPARING, 0, update.statistics)
@@ -150,10 +140,10 @@ class ReplicatorService(RepairService):
         return {name: min(views, key=rank) for name, views in stores.list_peers().items()}
 
     async def _find_replaceable(
-        self, keyspace: str, peers: Mapping[str, EndpointView], result: RepairUpdate
+        self, keyspace: str, member: AsyncGossiper, peers: Mapping[str, EndpointView], result: RepairUpdate
     ) -> list[EndpointView]:
         """Return the members that ``result`` has skipped because they are gone, and whose store has another."""
-        member, replaceable = self._get_status(keyspace).member, []
+        replaceable = []
         for name, views in Stores(member, keyspace).list_others(is_up).items():
             peer = peers.get(name)
             if peer is None or peer.endpoint not in result.skipped:
@@ -167,11 +157,12 @@ class ReplicatorService(RepairService):
         return replaceable
 
     async def _repair_once(
-        self, keyspace: str, options: RepairOptions, peers: Mapping[str, EndpointView]
+        self, keyspace: str, shared: SharedStatus, options: RepairOptions, peers: Mapping[str, EndpointView]
     ) -> AsyncGenerator[RepairUpdate, None]:
         """Repair with ``peers``, and record the outcome by rule 2."""
-        shared = self._get_status(keyspace)
-        ranges = select_ranges(keyspace, options, self.membership, Stores(self._gossiper, keyspace).build_ring(peers))
+        ranges = select_ranges(
+            keyspace, options, self.service.membership, Stores(self._gossiper, keyspace).build_ring(peers)
+        )
         # A repair of some stores or some rows settles no request.
         is_attempt = not options.is_restricted and any(
             selection.token_range.is_full and len(selection.peers) == len(peers) for selection in ranges
@@ -180,7 +171,7 @@ class ReplicatorService(RepairService):
         if is_attempt:
             shared.update(RepairStatus(attempt))
         try:
-            async with aclosing(self.synchronize(keyspace, ranges, options)) as updates:
+            async with aclosing(self.service.synchronize(keyspace, ranges, options)) as updates:
                 async for update in updates:
                     if update.is_last:
                         result = self._add_stores(keyspace, peers, update)

@@ -1,0 +1,52 @@
+"""Describes the replicas of a keyspace for operators."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+from antientropy.core.merkle import Root
+from antientropy.core.tokens import ALL_TOKENS, TOKEN_BITS, TokenRange
+from antientropy.repair.local import LocalNode
+from antientropy.repair.membership import Membership, is_covered
+from antientropy.repair.models import (
+    ReplicaDescription,
+)
+from antientropy.replicas.indexed import in_thread
+
+
+async def describe_replica(node: LocalNode, keyspace: str) -> ReplicaDescription:
+    """Describe the local replica, waiting for its index if necessary, or raise ``StoreError``."""
+    description = _describe_placement(node.membership, keyspace)
+    if (replica := node.get_replica(keyspace).with_row_store) is None:  # Only a repair reads any other store.
+        return description
+    await in_thread(node.maintenance_executor, replica.open)
+    root = await in_thread(node.executor, replica.root, ALL_TOKENS)
+    tombstone_count, stored_bytes, tree_depth = await in_thread(
+        node.executor, lambda: (replica.store.tombstone_count, replica.store.stored_bytes, replica.tree_depth)
+    )
+    return replace(
+        description, root=root, tombstone_count=tombstone_count, stored_bytes=stored_bytes, tree_depth=tree_depth
+    )
+
+
+def _describe_placement(membership: Membership, keyspace: str) -> ReplicaDescription:
+    """Describe the replicas of a keyspace, as if the local one had no rows."""
+    ranges = membership.list_known_ranges(keyspace)
+    token_counts: Counter[str] = Counter()
+    for local_range in ranges:
+        token_count = local_range.token_range.last - local_range.token_range.first + 1
+        token_counts.update(dict.fromkeys(local_range.replicas, token_count))
+    ratios = {endpoint: count / (1 << TOKEN_BITS) for endpoint, count in sorted(token_counts.items())}
+    replica_counts = {len(local_range.replicas) for local_range in ranges}
+    return ReplicaDescription(
+        keyspace=keyspace,
+        root=Root(b"", 0),
+        tombstone_count=0,
+        stored_bytes=0,
+        tree_depth=0,
+        replicas=tuple(ratios),
+        replication_factor=replica_counts.pop() if len(replica_counts) == 1 else 0,
+        held_ratio=ratios.get(membership.local_endpoint, 0.0),
+        held_ratios={membership.local_endpoint: 0.0} | ratios if is_covered(TokenRange.full(), ranges) else {},
+    )

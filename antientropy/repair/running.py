@@ -1,0 +1,198 @@
+"""Starts, lists and cancels the repairs and copies that one node runs."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import replace
+from itertools import pairwise
+from typing import Final
+
+from antientropy import limits
+from antientropy.core.tokens import TokenRange
+from antientropy.errors import (
+    RepairRequestError,
+    RepairRunningError,
+    ServiceStoppedError,
+    StoreError,
+)
+from antientropy.repair.coordinator.context import RepairContext
+from antientropy.repair.coordinator.coordinator import RepairCoordinator
+from antientropy.repair.coordinator.progress import RepairProgress
+from antientropy.repair.coordinator.report import add_findings
+from antientropy.repair.local import LocalNode
+from antientropy.repair.models import (
+    RepairInfo,
+    RepairOptions,
+    RepairState,
+    RepairStatistics,
+    RepairUpdate,
+    SelectedRange,
+    UpdateKind,
+)
+from antientropy.repair.outcome import Outcome
+from peerkit.rpc.channels import is_cancelling
+from peerkit.tracing import span
+
+_OVERLAP_POLL_SECONDS: Final = 0.1
+
+
+class RunningRepairs:
+    """The repairs and bulk copies of one start of a node. Use it from the event loop."""
+
+    def __init__(self, node: LocalNode) -> None:
+        self._node = node
+        self._repairs: dict[str, RepairCoordinator] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._copy_tasks: set[asyncio.Task[None]] = set()
+        self._is_stopped = False
+
+    def list_all(self) -> list[RepairInfo]:
+        """Return the running repairs, most recent first."""
+        return [repair.info for repair in reversed(self._repairs.values())]
+
+    def is_repairing(self, keyspace: str) -> bool:
+        """Return whether a repair or a copy of any coordinator is working on a keyspace."""
+        # A lease also covers a bulk copy, whose source may still send a row that a purgeable tombstone shadows.
+        return self._node.is_leased(keyspace, TokenRange.full()) or any(
+            repair.context.keyspace == keyspace for repair in self._repairs.values()
+        )
+
+    async def follow(
+        self, keyspace: str, ranges: Sequence[SelectedRange], options: RepairOptions, wait_seconds: float | None
+    ) -> AsyncGenerator[RepairUpdate, None]:
+        """Run a repair of ``ranges``, and yield its updates. Closing the generator cancels the repair."""
+        node = self._node
+        wait_seconds = limits.LEASE_WAIT_SECONDS if wait_seconds is None else wait_seconds
+        repair_id = str(uuid.UUID(int=node.random.getrandbits(128), version=4))
+        if obstacle := self._describe_overlap(keyspace, ranges):
+            message = f"Waiting: {obstacle}"
+            yield RepairUpdate(repair_id, message, RepairState.PREPARING, 0.0, RepairStatistics(), kind=UpdateKind.WAIT)
+        await self._wait_for_overlapping_repairs(keyspace, ranges, wait_seconds)
+        # There is no await until the repair is listed, so of two that start concurrently, the second sees the first.
+        if self._is_stopped:
+            raise ServiceStoppedError("the repair service is not running")
+        progress = RepairProgress(repair_id, node.clock, trace=options.trace)
+        outcome = Outcome(ranges, node.membership.allows_stray_rows)
+        repair = self._repairs[repair_id] = RepairCoordinator(
+            RepairContext(
+                repair_id=repair_id,
+                keyspace=keyspace,
+                options=options,
+                wait_seconds=wait_seconds,
+                node=node,
+                progress=progress,
+                outcome=outcome,
+            )
+        )
+        task = asyncio.create_task(self._run(repair), name=f"antientropy repair {keyspace}")
+        # A task that is cancelled before it starts never gets to publish its own final update.
+        task.add_done_callback(lambda _task: progress.close())
+        self._tasks[repair.context.repair_id] = task
+        try:
+            while (update := await progress.next_update()) is not None:
+                yield replace(add_findings(repair.context, update) if update.is_last else update, outcome=outcome)
+            await asyncio.wait({task})
+            if not task.cancelled():
+                task.result()
+            elif self._is_stopped:
+                raise ServiceStoppedError("the repair service was stopped during the repair; run the repair again")
+        finally:
+            if not task.done():
+                repair.cancel_reason = repair.cancel_reason or "the client disconnected or its deadline expired"
+                task.cancel()
+                await asyncio.gather(task, return_exceptions=True)
+            self._unregister(repair)
+
+    async def copy(self, copying: Coroutine[None, None, None]) -> None:
+        """Run a bulk copy, or raise ``ServiceStoppedError`` if a stop interrupts it."""
+        task = asyncio.create_task(copying, name="antientropy copy")
+        self._copy_tasks.add(task)
+        try:
+            await task
+        except asyncio.CancelledError:
+            if is_cancelling():
+                raise
+            raise ServiceStoppedError("the repair service was stopped during the copy") from None
+        finally:
+            self._copy_tasks.discard(task)
+
+    async def cancel(self, repair_id: str) -> None:
+        """Cancel a repair and wait for it to stop, or raise ``RepairRequestError`` if it is not running."""
+        task = self._tasks.get(repair_id)
+        if task is None:
+            raise RepairRequestError(f"repair {repair_id} is not running on this node")
+        task.cancel()
+        await asyncio.wait({task})
+
+    async def stop(self) -> None:
+        """Cancel all repairs and copies, and start no other."""
+        self._is_stopped = True
+        for repair in self._repairs.values():
+            repair.cancel_reason = "this node was stopped"
+        for task in (tasks := [*self._tasks.values(), *self._copy_tasks]):
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _wait_for_overlapping_repairs(
+        self, keyspace: str, ranges: Sequence[SelectedRange], seconds: float
+    ) -> None:
+        """Wait until no running repair on this node overlaps ``ranges``.
+
+        Raises:
+            RepairRunningError: An overlapping repair did not finish in time.
+        """
+        monotonic_clock = asyncio.get_running_loop().time
+        deadline = monotonic_clock() + seconds
+        while obstacle := self._describe_overlap(keyspace, ranges):
+            if monotonic_clock() >= deadline:
+                raise RepairRunningError(f"{obstacle}; wait for it to finish, or cancel it")
+            await asyncio.sleep(_OVERLAP_POLL_SECONDS)
+
+    def _describe_overlap(self, keyspace: str, ranges: Sequence[SelectedRange]) -> str:
+        """Return a clause that names a running repair which overlaps ``ranges``, or an empty string."""
+        for repair_id, repair in self._repairs.items():
+            if not repair.context.replica.takes_turns and _overlaps(repair, keyspace, ranges):
+                parent_id = repair.context.options.parent_id
+                name = f"repair {repair_id} (part of {parent_id})" if parent_id else f"repair {repair_id}"
+                return f"{name} of keyspace {keyspace} is already running on this node"
+        return ""
+
+    async def _run(self, repair: RepairCoordinator) -> None:
+        with span("repair", keyspace=repair.context.keyspace, repair_id=repair.context.repair_id) as trace_span:
+            try:
+                await repair.run()
+            finally:
+                info = repair.info
+                self._node.metrics.record_repair(info.keyspace, info.state, info.statistics, info.mode)
+                self._unregister(repair)
+                if trace_span is not None:
+                    trace_span.set_attributes(
+                        {"outcome": info.state.name.lower(), "rows_moved": info.statistics.rows_moved}
+                    )
+
+    def _unregister(self, repair: RepairCoordinator) -> None:
+        self._repairs.pop(repair.context.repair_id, None)
+        self._tasks.pop(repair.context.repair_id, None)
+
+
+async def finish_repair(
+    updates: AsyncGenerator[RepairUpdate, None], report_progress: Callable[[RepairUpdate], None] = lambda _: None
+) -> RepairUpdate:
+    """Run a repair to its end, and return the last update."""
+    async with aclosing(updates):
+        with suppress(StoreError):  # The last update has reported it.
+            async for update in updates:
+                result = update
+                report_progress(update)
+    return result
+
+
+def _overlaps(repair: RepairCoordinator, keyspace: str, ranges: Sequence[SelectedRange]) -> bool:
+    """Return whether ``repair`` covers any part of ``ranges`` in ``keyspace``."""
+    all_ranges = sorted(selection.token_range for selection in (*repair.context.outcome.ranges, *ranges))
+    return repair.context.keyspace == keyspace and any(
+        following.first <= preceding.last for preceding, following in pairwise(all_ranges)
+    )

@@ -1,0 +1,1 @@
+"""The public repair service, its interface for operators, and its scheduler."""

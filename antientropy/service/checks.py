@@ -1,0 +1,101 @@
+"""Checks the arguments and the port of a repair service."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from antientropy.config import RepairConfig
+from antientropy.core.arguments import check_type
+from antientropy.errors import ConfigError
+from antientropy.limits import KEYSPACE_BYTES_MAX
+from antientropy.repair.membership import Membership, is_endpoint
+from antientropy.repair.placement import PlacementFunction
+from antientropy.replicas.application import ApplicationStore, reject_async_functions
+from antientropy.replicas.indexed import BaseReplica
+from antientropy.stores.base import RowStore
+from gossiper import AsyncGossiper, Gossiper
+from peerkit.tls.credentials import Tls
+from peerkit.tls.errors import TlsError
+from peerkit.tls.preflight import (
+    HandshakeError,
+    PlaintextPeerError,
+    PreflightError,
+    verify_server,
+    warn_about_handshake,
+)
+
+#: The deadline for checking at the start that the local port uses TLS.
+_PORT_CHECK_SECONDS: Final = 1.0
+#: The service of each gossiper, by the ``id`` of the gossiper, which keeps it alive. A port can serve only one.
+services_by_gossiper: Final = WeakValueDictionary[int, Any]()
+
+
+def check_service(service: object) -> None:
+    """Raise ``TypeError`` unless ``service`` is a repair service or stands in for one."""
+    if not hasattr(service, "active_repairs"):
+        raise TypeError(f"service must be a RepairService, got {type(service).__name__}")
+
+
+def check_stores(stores: Mapping[str, object], gossiper: object) -> None:
+    """Raise ``TypeError`` unless each store has a type that works with ``gossiper``."""
+    for keyspace, store in check_type("stores", stores, Mapping).items():
+        check_type("each key of stores", keyspace, str)
+        check_type(f"stores[{keyspace!r}]", store, ApplicationStore | RowStore | BaseReplica)
+        if isinstance(store, ApplicationStore) and isinstance(gossiper, Gossiper):
+            reject_async_functions(store, "an AsyncGossiper")
+
+
+def find_contradictions(
+    stores: Mapping[str, object],
+    membership: Membership | None,
+    config: RepairConfig,
+    *,
+    placement: PlacementFunction | None,
+    gossiper: AsyncGossiper | Gossiper | None,
+    listen: str | None,
+) -> Iterator[str]:
+    """Yield a message for each argument of the service that is invalid, or that another one excludes."""
+    if not all(0 < len(keyspace.encode()) <= KEYSPACE_BYTES_MAX for keyspace in stores):
+        yield f"the name of each keyspace in stores must have 1 to {KEYSPACE_BYTES_MAX} bytes"
+    if (membership is None) == (placement is None):
+        yield "pass either membership or placement"
+    if listen is not None and not is_endpoint(listen):
+        yield f"listen must be host:port with a fixed port, such as 10.0.0.1:7100, got {listen!r}"
+    if placement is not None and gossiper is None and (listen is None or listen.startswith(("0.0.0.0:", "[::]:"))):
+        yield "placement needs gossiper, or listen with the host:port by which it names this node"
+    has_application = any(isinstance(store, ApplicationStore) for store in stores.values())
+    if config.version_at is not None and (placement is not None or has_application):
+        yield "version_at purges tombstones, which needs row stores and a FixedMembership"
+    if gossiper is None:
+        return
+    if listen is not None:
+        yield "pass either gossiper or listen"
+    if config.secret or config.secret_file or config.tls or config.plaintext:
+        yield "the service uses the credentials of its gossiper, so config must not have any"
+    if id(gossiper) in services_by_gossiper:
+        yield "a gossiper takes either one RepairService or replicators; give the other one a gossiper of its own"
+
+
+async def check_local_port(tls: Tls, endpoint: str) -> None:
+    """Connect to the local endpoint as a peer would. A port that is not reachable from here cannot be checked.
+
+    Raises:
+        ConfigError: Peers would not be able to call this node over TLS.
+    """
+    try:
+        tls.check_node(endpoint)
+        await verify_server(tls, endpoint, _PORT_CHECK_SECONDS)
+    except TlsError as error:
+        raise ConfigError([str(error)]) from None
+    except PlaintextPeerError:
+        advice = (
+            "use new_server(..., tls=tls) and `await listen(server, endpoint, tls)`, with tls = service.credentials, "
+            "or set `plaintext` to accept anyone"
+        )
+        raise ConfigError([f"{endpoint} is a plaintext port; {advice}"]) from None
+    except HandshakeError as error:
+        warn_about_handshake(endpoint, error)
+    except PreflightError:
+        pass  # The server may not have been started yet.

@@ -1,0 +1,43 @@
+"""The two sources from which a service learns whether a node is alive: a gossiper, or none."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from gossiper import AsyncGossiper, Gossiper
+
+
+class GossipNodes:
+    """The nodes as a gossiper sees them."""
+
+    def __init__(self, gossiper: AsyncGossiper | Gossiper) -> None:
+        self._gossiper = gossiper
+
+    @property
+    def local_endpoint(self) -> str:
+        """The endpoint of this member."""
+        return self._gossiper.endpoint
+
+    def is_alive(self, endpoint: str) -> bool:
+        """Return True if the failure detector considers a member alive."""
+        return self._gossiper.is_alive(endpoint)
+
+    def datacenter(self, endpoint: str) -> str:
+        """Return the data center of a member, or an empty string if it is unknown."""
+        view = self._gossiper.member(endpoint)
+        return "" if view is None else view.metadata.get("DC", "")
+
+
+@dataclass(frozen=True)
+class UnmonitoredNodes:
+    """The nodes without gossip. A repair notices one that is down after a few timeouts."""
+
+    local_endpoint: str
+
+    def is_alive(self, _endpoint: str, /) -> bool:
+        """Return True."""
+        return True
+
+    def datacenter(self, _endpoint: str, /) -> str:
+        """Return an empty string."""
+        return ""
