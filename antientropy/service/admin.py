@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from enum import Enum
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import grpc
@@ -169,6 +170,31 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
                 stored_bytes=replica.stored_bytes,
                 held_ratio=replica.held_ratio,
                 held_ratios=replica.held_ratios,
+            )
+
+    async def DescribePlacement(  # noqa: N802 - the name is defined by the gRPC service
+        self, request: pb.DescribePlacementRequest, context: Context
+    ) -> pb.DescribePlacementResponse:
+        """List the owners of each partition. The call fails with UNIMPLEMENTED if the service has no placement.
+
+        Args:
+            request: The keyspace, which may be omitted if there is only one.
+            context: The gRPC context of the call.
+
+        Returns:
+            The owners, and those of them that are down.
+        """
+        membership = self._service.membership
+        if not membership.allows_stray_rows:
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this node has no placement")
+        async with _abort_on_error(context):
+            replica = self._service.node.get_replica(keyspace := self._resolve_keyspace(request.keyspace))
+            ring = membership.list_known_ranges(keyspace)
+            return pb.DescribePlacementResponse(
+                keyspace=keyspace,
+                partitions=[pb.DescribePlacementResponse.Partition(owners=part.ranking) for part in ring],
+                down=sorted(filterfalse(membership.is_alive, {owner for part in ring for owner in part.replicas})),
+                has_typed_keys=replica.takes_turns,
             )
 
     async def Repair(  # noqa: N802 - the name is defined by the gRPC service

@@ -39,6 +39,11 @@ class RepairAdminServiceStub(object):
                 request_serializer=antientropy_dot_v1_dot_admin__pb2.DescribeReplicaRequest.SerializeToString,
                 response_deserializer=antientropy_dot_v1_dot_admin__pb2.DescribeReplicaResponse.FromString,
                 _registered_method=True)
+        self.DescribePlacement = channel.unary_unary(
+                '/antientropy.v1.RepairAdminService/DescribePlacement',
+                request_serializer=antientropy_dot_v1_dot_admin__pb2.DescribePlacementRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_admin__pb2.DescribePlacementResponse.FromString,
+                _registered_method=True)
         self.Repair = channel.unary_stream(
                 '/antientropy.v1.RepairAdminService/Repair',
                 request_serializer=antientropy_dot_v1_dot_admin__pb2.RepairRequest.SerializeToString,
@@ -96,9 +101,16 @@ class RepairAdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DescribePlacement(self, request, context):
+        """Lists the owners of each partition. The status is UNIMPLEMENTED unless the application has a placement of its own.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Repair(self, request, context):
-        """Runs a repair with this node as the coordinator. The last update has a final state. Cancelling the call cancels the
-        repair. A kvstore node delegates the ranges that it does not hold to their replicas, and reports the sum.
+        """Runs a repair. The last update has a final state. Cancelling the call cancels the repair. The node delegates the
+        ranges that it does not hold to their replicas, with the same call, and reports the sum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -167,6 +179,11 @@ def add_RepairAdminServiceServicer_to_server(servicer, server):
                     servicer.DescribeReplica,
                     request_deserializer=antientropy_dot_v1_dot_admin__pb2.DescribeReplicaRequest.FromString,
                     response_serializer=antientropy_dot_v1_dot_admin__pb2.DescribeReplicaResponse.SerializeToString,
+            ),
+            'DescribePlacement': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribePlacement,
+                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.DescribePlacementRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_admin__pb2.DescribePlacementResponse.SerializeToString,
             ),
             'Repair': grpc.unary_stream_rpc_method_handler(
                     servicer.Repair,
@@ -241,6 +258,33 @@ class RepairAdminService(object):
             '/antientropy.v1.RepairAdminService/DescribeReplica',
             antientropy_dot_v1_dot_admin__pb2.DescribeReplicaRequest.SerializeToString,
             antientropy_dot_v1_dot_admin__pb2.DescribeReplicaResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribePlacement(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.RepairAdminService/DescribePlacement',
+            antientropy_dot_v1_dot_admin__pb2.DescribePlacementRequest.SerializeToString,
+            antientropy_dot_v1_dot_admin__pb2.DescribePlacementResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -37,9 +37,11 @@ class RepairAdminServiceStub:
     def __new__(cls, channel: _aio.Channel) -> RepairAdminServiceAsyncStub: ...
     DescribeReplica: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DescribeReplicaRequest, _admin_pb2.DescribeReplicaResponse]
     """Describes this node's replica of a keyspace."""
+    DescribePlacement: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DescribePlacementRequest, _admin_pb2.DescribePlacementResponse]
+    """Lists the owners of each partition. The status is UNIMPLEMENTED unless the application has a placement of its own."""
     Repair: _grpc.UnaryStreamMultiCallable[_admin_pb2.RepairRequest, _admin_pb2.RepairUpdate]
-    """Runs a repair with this node as the coordinator. The last update has a final state. Cancelling the call cancels the
-    repair. A kvstore node delegates the ranges that it does not hold to their replicas, and reports the sum.
+    """Runs a repair. The last update has a final state. Cancelling the call cancels the repair. The node delegates the
+    ranges that it does not hold to their replicas, with the same call, and reports the sum.
     """
     ListRepairs: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListRepairsRequest, _admin_pb2.ListRepairsResponse]
     """Lists the running repairs."""
@@ -63,9 +65,11 @@ class RepairAdminServiceAsyncStub(RepairAdminServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     DescribeReplica: _aio.UnaryUnaryMultiCallable[_admin_pb2.DescribeReplicaRequest, _admin_pb2.DescribeReplicaResponse]  # type: ignore[assignment]
     """Describes this node's replica of a keyspace."""
+    DescribePlacement: _aio.UnaryUnaryMultiCallable[_admin_pb2.DescribePlacementRequest, _admin_pb2.DescribePlacementResponse]  # type: ignore[assignment]
+    """Lists the owners of each partition. The status is UNIMPLEMENTED unless the application has a placement of its own."""
     Repair: _aio.UnaryStreamMultiCallable[_admin_pb2.RepairRequest, _admin_pb2.RepairUpdate]  # type: ignore[assignment]
-    """Runs a repair with this node as the coordinator. The last update has a final state. Cancelling the call cancels the
-    repair. A kvstore node delegates the ranges that it does not hold to their replicas, and reports the sum.
+    """Runs a repair. The last update has a final state. Cancelling the call cancels the repair. The node delegates the
+    ranges that it does not hold to their replicas, with the same call, and reports the sum.
     """
     ListRepairs: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListRepairsRequest, _admin_pb2.ListRepairsResponse]  # type: ignore[assignment]
     """Lists the running repairs."""
@@ -94,13 +98,21 @@ class RepairAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Describes this node's replica of a keyspace."""
 
     @_abc_1.abstractmethod
+    def DescribePlacement(
+        self,
+        request: _admin_pb2.DescribePlacementRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.DescribePlacementResponse, _abc.Awaitable[_admin_pb2.DescribePlacementResponse]]:
+        """Lists the owners of each partition. The status is UNIMPLEMENTED unless the application has a placement of its own."""
+
+    @_abc_1.abstractmethod
     def Repair(
         self,
         request: _admin_pb2.RepairRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.RepairUpdate], _abc.AsyncIterator[_admin_pb2.RepairUpdate]]:
-        """Runs a repair with this node as the coordinator. The last update has a final state. Cancelling the call cancels the
-        repair. A kvstore node delegates the ranges that it does not hold to their replicas, and reports the sum.
+        """Runs a repair. The last update has a final state. Cancelling the call cancels the repair. The node delegates the
+        ranges that it does not hold to their replicas, with the same call, and reports the sum.
         """
 
     @_abc_1.abstractmethod

@@ -64,6 +64,7 @@ class ScanRequest(_message.Message):
     IS_CHECK_FIELD_NUMBER: _builtins.int
     TURN_FOR_FIELD_NUMBER: _builtins.int
     HELD_TURN_FIELD_NUMBER: _builtins.int
+    CALLEE_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     scan: _builtins.int
     """The ID of the scan. Repeating the request renews the scan's lease, without which its copy of the rows is deleted."""
@@ -73,6 +74,8 @@ class ScanRequest(_message.Message):
     """The endpoint of the coordinator, if it only asks for its turn or renews it. A request without this starts the scan."""
     held_turn: _builtins.int
     """The ID of a scan that must still have the turn, or 0."""
+    callee: _builtins.str
+    """The endpoint at which the caller has reached this node. If it is set, a node with another name rejects the request."""
     def __init__(
         self,
         *,
@@ -81,10 +84,11 @@ class ScanRequest(_message.Message):
         is_check: _builtins.bool = ...,
         turn_for: _builtins.str = ...,
         held_turn: _builtins.int = ...,
+        callee: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["held_turn", b"held_turn", "is_check", b"is_check", "keyspace", b"keyspace", "scan", b"scan", "turn_for", b"turn_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["callee", b"callee", "held_turn", b"held_turn", "is_check", b"is_check", "keyspace", b"keyspace", "scan", b"scan", "turn_for", b"turn_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -172,6 +176,7 @@ class ValidateRequest(_message.Message):
     REPAIR_FIELD_NUMBER: _builtins.int
     REPAIRED_VERSION_FIELD_NUMBER: _builtins.int
     RANGES_FIELD_NUMBER: _builtins.int
+    CALLEE_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     coordinator: _builtins.str
     """The endpoint of the coordinator, which must be a replica of each range."""
@@ -184,6 +189,8 @@ class ValidateRequest(_message.Message):
     the participant accepts older rows only from repair. Versions are encoded as 8 big-endian bytes without trailing
     zeros, so 0 is empty.
     """
+    callee: _builtins.str
+    """As in ScanRequest."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValidateRequest.Range]:
         """At most 4,096 disjoint ranges in ascending order."""
@@ -197,10 +204,11 @@ class ValidateRequest(_message.Message):
         repair: _builtins.int = ...,
         repaired_version: _builtins.bytes = ...,
         ranges: _abc.Iterable[Global___ValidateRequest.Range] | None = ...,
+        callee: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["coordinator", b"coordinator", "hash_scheme", b"hash_scheme", "keyspace", b"keyspace", "ranges", b"ranges", "repair", b"repair", "repaired_version", b"repaired_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["callee", b"callee", "coordinator", b"coordinator", "hash_scheme", b"hash_scheme", "keyspace", b"keyspace", "ranges", b"ranges", "repair", b"repair", "repaired_version", b"repaired_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -260,6 +268,9 @@ class ValidateResponse(_message.Message):
 
     RANGES_FIELD_NUMBER: _builtins.int
     WATERMARKS_FIELD_NUMBER: _builtins.int
+    TAKES_PARTS_FIELD_NUMBER: _builtins.int
+    takes_parts: _builtins.bool
+    """Whether the participant has a placement, and can coordinate a part of the repair under the caller's turn."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValidateResponse.Range]:
         """One entry for each range of the request."""
@@ -273,10 +284,11 @@ class ValidateResponse(_message.Message):
         *,
         ranges: _abc.Iterable[Global___ValidateResponse.Range] | None = ...,
         watermarks: Global___Watermarks | None = ...,
+        takes_parts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["watermarks", b"watermarks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges", "watermarks", b"watermarks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges", "takes_parts", b"takes_parts", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1004,19 +1016,147 @@ class MeasureResponse(_message.Message):
 Global___MeasureResponse: _TypeAlias = MeasureResponse  # noqa: Y015
 
 @_typing.final
-class RecallRequest(_message.Message):
+class FinishRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class StrayRange(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        FIRST_TOKEN_FIELD_NUMBER: _builtins.int
+        TOKENS_AFTER_FIELD_NUMBER: _builtins.int
+        REPLICAS_HASH_FIELD_NUMBER: _builtins.int
+        first_token: _builtins.int
+        tokens_after: _builtins.int
+        replicas_hash: _builtins.int
+        """The hash of the owners, as in ValidateRequest, if all of them have the participant's rows. With 0, the rows stay."""
+        def __init__(
+            self,
+            *,
+            first_token: _builtins.int = ...,
+            tokens_after: _builtins.int = ...,
+            replicas_hash: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "replicas_hash", b"replicas_hash", "tokens_after", b"tokens_after"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     KEYSPACE_FIELD_NUMBER: _builtins.int
+    TURN_FIELD_NUMBER: _builtins.int
+    REPAIRED_FIELD_NUMBER: _builtins.int
+    STRAYS_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
+    turn: _builtins.int
+    """The ID of the scan whose rows may be dropped. It must still have the turn."""
+    @_builtins.property
+    def repaired(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairedRange]:
+        """The ranges that the participant owns, and that were repaired with all of their owners."""
+
+    @_builtins.property
+    def strays(self) -> _containers.RepeatedCompositeFieldContainer[Global___FinishRequest.StrayRange]:
+        """The ranges in which the participant may have stray rows, disjoint and in ascending order."""
+
     def __init__(
         self,
         *,
         keyspace: _builtins.str = ...,
+        turn: _builtins.int = ...,
+        repaired: _abc.Iterable[Global___RepairedRange] | None = ...,
+        strays: _abc.Iterable[Global___FinishRequest.StrayRange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "repaired", b"repaired", "strays", b"strays", "turn", b"turn"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishRequest: _TypeAlias = FinishRequest  # noqa: Y015
+
+@_typing.final
+class FinishResponse(_message.Message):
+    """The totals so far. The last message has the result."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class FaultsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    STRAY_COUNT_FIELD_NUMBER: _builtins.int
+    DROPPED_COUNT_FIELD_NUMBER: _builtins.int
+    HANDED_OFF_FIELD_NUMBER: _builtins.int
+    FAULTS_FIELD_NUMBER: _builtins.int
+    stray_count: _builtins.int
+    """The number of stray rows that are left in the ranges of the request."""
+    dropped_count: _builtins.int
+    handed_off: _builtins.bytes
+    """The whole partitions that had stray rows, and of which all owners have those rows, with one byte for each."""
+    @_builtins.property
+    def faults(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
+        """The reason why the rows of a partition were not dropped although the request permits it, by partition."""
+
+    def __init__(
+        self,
+        *,
+        stray_count: _builtins.int = ...,
+        dropped_count: _builtins.int = ...,
+        handed_off: _builtins.bytes = ...,
+        faults: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dropped_count", b"dropped_count", "faults", b"faults", "handed_off", b"handed_off", "stray_count", b"stray_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishResponse: _TypeAlias = FinishResponse  # noqa: Y015
+
+@_typing.final
+class RecallRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    OMITS_RANGES_FIELD_NUMBER: _builtins.int
+    HASHES_PRIMARIES_FIELD_NUMBER: _builtins.int
+    DATACENTERS_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    omits_ranges: _builtins.bool
+    """Leave out the repaired ranges."""
+    hashes_primaries: _builtins.bool
+    """Fill `primaries_hash`."""
+    @_builtins.property
+    def datacenters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The data centers within which a primary is chosen. If empty, it is chosen among all owners."""
+
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        omits_ranges: _builtins.bool = ...,
+        hashes_primaries: _builtins.bool = ...,
+        datacenters: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["datacenters", b"datacenters", "hashes_primaries", b"hashes_primaries", "keyspace", b"keyspace", "omits_ranges", b"omits_ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1027,6 +1167,12 @@ class RecallResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RANGES_FIELD_NUMBER: _builtins.int
+    PRIMARIES_HASH_FIELD_NUMBER: _builtins.int
+    IS_SCHEDULING_FIELD_NUMBER: _builtins.int
+    primaries_hash: _builtins.int
+    """The xxh3_64 hash of the comma-separated primaries of all partitions."""
+    is_scheduling: _builtins.bool
+    """Whether the node has a scheduler that can start the repairs of the keyspace's whole ring."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairedRange]:
         """At most 1,024 ranges. The list is empty if the keyspace is unknown."""
@@ -1035,10 +1181,12 @@ class RecallResponse(_message.Message):
         self,
         *,
         ranges: _abc.Iterable[Global___RepairedRange] | None = ...,
+        primaries_hash: _builtins.int = ...,
+        is_scheduling: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_scheduling", b"is_scheduling", "primaries_hash", b"primaries_hash", "ranges", b"ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

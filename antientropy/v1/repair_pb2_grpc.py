@@ -84,6 +84,11 @@ class RepairPeerServiceStub(object):
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.MeasureRequest.SerializeToString,
                 response_deserializer=antientropy_dot_v1_dot_repair__pb2.MeasureResponse.FromString,
                 _registered_method=True)
+        self.Finish = channel.unary_stream(
+                '/antientropy.v1.RepairPeerService/Finish',
+                request_serializer=antientropy_dot_v1_dot_repair__pb2.FinishRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_repair__pb2.FinishResponse.FromString,
+                _registered_method=True)
         self.Recall = channel.unary_unary(
                 '/antientropy.v1.RepairPeerService/Recall',
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.RecallRequest.SerializeToString,
@@ -176,8 +181,16 @@ class RepairPeerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Finish(self, request, context):
+        """Ends a repair under a placement: records the repaired ranges, and drops or counts the participant's stray rows. It
+        reports its progress while it drops them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Recall(self, request, context):
-        """Returns the complete repairs that the node has coordinated. Each node records only its own.
+        """Returns the complete repairs that the node has recorded, and what it knows of the ring without a scan.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -250,6 +263,11 @@ def add_RepairPeerServiceServicer_to_server(servicer, server):
                     servicer.Measure,
                     request_deserializer=antientropy_dot_v1_dot_repair__pb2.MeasureRequest.FromString,
                     response_serializer=antientropy_dot_v1_dot_repair__pb2.MeasureResponse.SerializeToString,
+            ),
+            'Finish': grpc.unary_stream_rpc_method_handler(
+                    servicer.Finish,
+                    request_deserializer=antientropy_dot_v1_dot_repair__pb2.FinishRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_repair__pb2.FinishResponse.SerializeToString,
             ),
             'Recall': grpc.unary_unary_rpc_method_handler(
                     servicer.Recall,
@@ -537,6 +555,33 @@ class RepairPeerService(object):
             '/antientropy.v1.RepairPeerService/Measure',
             antientropy_dot_v1_dot_repair__pb2.MeasureRequest.SerializeToString,
             antientropy_dot_v1_dot_repair__pb2.MeasureResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Finish(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/antientropy.v1.RepairPeerService/Finish',
+            antientropy_dot_v1_dot_repair__pb2.FinishRequest.SerializeToString,
+            antientropy_dot_v1_dot_repair__pb2.FinishResponse.FromString,
             options,
             channel_credentials,
             insecure,

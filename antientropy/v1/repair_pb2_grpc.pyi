@@ -64,8 +64,12 @@ class RepairPeerServiceStub:
     """Returns all current rows of whole partitions, in token order. It needs no session."""
     Measure: _grpc.UnaryUnaryMultiCallable[_repair_pb2.MeasureRequest, _repair_pb2.MeasureResponse]
     """Returns the count and size of the rows at the given tokens, so that a preview does not have to fetch them."""
+    Finish: _grpc.UnaryStreamMultiCallable[_repair_pb2.FinishRequest, _repair_pb2.FinishResponse]
+    """Ends a repair under a placement: records the repaired ranges, and drops or counts the participant's stray rows. It
+    reports its progress while it drops them.
+    """
     Recall: _grpc.UnaryUnaryMultiCallable[_repair_pb2.RecallRequest, _repair_pb2.RecallResponse]
-    """Returns the complete repairs that the node has coordinated. Each node records only its own."""
+    """Returns the complete repairs that the node has recorded, and what it knows of the ring without a scan."""
     Heartbeat: _grpc.UnaryUnaryMultiCallable[_repair_pb2.HeartbeatRequest, _repair_pb2.HeartbeatResponse]
     """Renews the lease of a session."""
     Close: _grpc.UnaryUnaryMultiCallable[_repair_pb2.CloseRequest, _repair_pb2.CloseResponse]
@@ -100,8 +104,12 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     """Returns all current rows of whole partitions, in token order. It needs no session."""
     Measure: _aio.UnaryUnaryMultiCallable[_repair_pb2.MeasureRequest, _repair_pb2.MeasureResponse]  # type: ignore[assignment]
     """Returns the count and size of the rows at the given tokens, so that a preview does not have to fetch them."""
+    Finish: _aio.UnaryStreamMultiCallable[_repair_pb2.FinishRequest, _repair_pb2.FinishResponse]  # type: ignore[assignment]
+    """Ends a repair under a placement: records the repaired ranges, and drops or counts the participant's stray rows. It
+    reports its progress while it drops them.
+    """
     Recall: _aio.UnaryUnaryMultiCallable[_repair_pb2.RecallRequest, _repair_pb2.RecallResponse]  # type: ignore[assignment]
-    """Returns the complete repairs that the node has coordinated. Each node records only its own."""
+    """Returns the complete repairs that the node has recorded, and what it knows of the ring without a scan."""
     Heartbeat: _aio.UnaryUnaryMultiCallable[_repair_pb2.HeartbeatRequest, _repair_pb2.HeartbeatResponse]  # type: ignore[assignment]
     """Renews the lease of a session."""
     Close: _aio.UnaryUnaryMultiCallable[_repair_pb2.CloseRequest, _repair_pb2.CloseResponse]  # type: ignore[assignment]
@@ -195,12 +203,22 @@ class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
         """Returns the count and size of the rows at the given tokens, so that a preview does not have to fetch them."""
 
     @_abc_1.abstractmethod
+    def Finish(
+        self,
+        request: _repair_pb2.FinishRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_repair_pb2.FinishResponse], _abc.AsyncIterator[_repair_pb2.FinishResponse]]:
+        """Ends a repair under a placement: records the repaired ranges, and drops or counts the participant's stray rows. It
+        reports its progress while it drops them.
+        """
+
+    @_abc_1.abstractmethod
     def Recall(
         self,
         request: _repair_pb2.RecallRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repair_pb2.RecallResponse, _abc.Awaitable[_repair_pb2.RecallResponse]]:
-        """Returns the complete repairs that the node has coordinated. Each node records only its own."""
+        """Returns the complete repairs that the node has recorded, and what it knows of the ring without a scan."""
 
     @_abc_1.abstractmethod
     def Heartbeat(
