@@ -13,7 +13,7 @@ class ExitStatus(IntEnum):
     SUCCESS = 0
     FAILED = 1
     USAGE = 2
-    #: A preview or a validation found differences, and ``--exit-code`` was given.
+    #: A validation, or a preview with ``--exit-code``, found differences or stray rows.
     DIFFERENCES = 3
     PARTIAL_SUCCESS = 4
     UNREACHABLE = 5

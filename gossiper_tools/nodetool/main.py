@@ -33,8 +33,8 @@ Exit status:
   0    success
   1    the operation failed
   2    invalid usage, or an unknown name or ID
-  3    replicas differ (repair --preview or --validate with --exit-code)
-  4    partial success: some replicas, nodes or tokens were skipped
+  3    replicas differ (repair --validate, or --preview with --exit-code)
+  4    partial success: nodes or tokens were skipped, or nothing was compared
   5    the node is unreachable, unresponsive or not ready
   130  interrupted
   141  the output pipe was closed

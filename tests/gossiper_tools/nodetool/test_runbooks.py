@@ -105,7 +105,7 @@ async def test_exit_status_is_the_worst_of_all_keyspaces(capsys: Capture, better
     for first, second in (better, worse), (worse, better):
         service = ScriptedService(endings={"a": ENDINGS[first], "b": ENDINGS[second]})
         async with serve_repair_admin(service) as port:
-            result = await run_nodetool(capsys, "repair", "-vd", "--exit-code", "--output", "json", port=port)
+            result = await run_nodetool(capsys, "repair", "-vd", "--output", "json", port=port)
         assert result.status == worse
         assert [entry["keyspace"] for entry in result.json["keyspaces"]] == ["a", "b"]
         assert len(service.calls) == (1 if first == 5 else 2)
@@ -146,8 +146,10 @@ async def test_check_that_compares_nothing_is_not_in_sync(capsys: Capture, mode:
             await run_nodetool(capsys, *command, "--exit-code"),
         ]
         report = (await run_nodetool(capsys, *command, "--output", "json")).json
-    assert [result.status for result in results] == [0, 0, 4]
-    assert all("Nothing" in result.out and "in sync" not in result.out for result in results)
+    assert [result.status for result in results] == [0, 4 if mode == "--validate" else 0, 4]
+    assert all(
+        "Nothing" in result.out and "in sync" not in result.out and "success" not in result.out for result in results
+    )
     assert report["pairs_compared"] == 0
 
 
