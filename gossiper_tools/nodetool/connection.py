@@ -34,10 +34,21 @@ from peerkit.tls.settings import SecuritySettings, load_credentials
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 #: The maximum number of queued updates. A full queue slows down a node that reports faster than the terminal draws.
 _QUEUED_UPDATES_MAX: Final = 1024
-_RING_SERVICE: Final = "partitions"
+_RING_SERVICE: Final = "this command"
+_PLACEMENT_SERVICE: Final = "listing owners"
 #: The services that only a node with gossip can have.
 _GOSSIP_SERVICES: Final = ("gossip", "gossip operations", "shared maps", _RING_SERVICE)
-_REPAIR_COMMANDS: Final = "repair, repair_admin, replicas, getstreamthroughput, setstreamthroughput"
+_REPAIR_COMMANDS: Final = (
+    "repair, repair_admin, replicas, getstreamthroughput, setstreamthroughput, and with a placement also ring and "
+    "getendpoints"
+)
+_UNSUPPORTED_REASONS: Final = {
+    _RING_SERVICE: ", which only kvstore has",
+    _PLACEMENT_SERVICE: (
+        ", because it has no placement or its release is too old; if it has a placement, upgrade it from 0.4.0 or "
+        "query a newer node"
+    ),
+}
 
 _UpdateT = TypeVar("_UpdateT")
 
@@ -103,7 +114,7 @@ class NodeClient:
         return self._call(self._repair, service, method, 0.0, fields)
 
     def call_ring(self, method: str, wait_seconds: float = 0.0, **fields: Any) -> Any:
-        """Call a ``RingAdminService`` method, which only the nodes of a sharded cluster have."""
+        """Call a ``RingAdminService`` method, which only the nodes of kvstore have."""
         return self._call(self._ring, _RING_SERVICE, method, wait_seconds, fields)
 
     def call_map(self, method: str, **fields: Any) -> Any:
@@ -111,7 +122,7 @@ class NodeClient:
         return self._call(MapAdminServiceStub(self._channel), "shared maps", method, 0.0, fields)
 
     def describe_ring(self, keyspace: str = "") -> ring_pb2.DescribeRingResponse | None:
-        """Return the node's view of the partitions, or None if its cluster is not sharded."""
+        """Return the node's view of the partitions, or None if it is not a node of kvstore."""
         try:
             return self._ring.DescribeRing(
                 ring_pb2.DescribeRingRequest(keyspace=keyspace), timeout=self.timeout_seconds
@@ -120,6 +131,14 @@ class NodeClient:
             if isinstance(error, grpc.Call) and error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 return None
             self.raise_call_error(error, _RING_SERVICE)
+
+    def describe_placement(self, keyspace: str) -> Any:
+        """Return the owners of each partition, as the placement of the node's repair service names them."""
+        return self.call_repair("DescribePlacement", service=_PLACEMENT_SERVICE, keyspace=keyspace)
+
+    def has_gossip(self) -> bool:
+        """Return False if the node's port has no gossip service."""
+        return self._is_implemented(self._gossip.GetNodeInfo, gossip_pb2.GetNodeInfoRequest())
 
     def follow_handoff(self, method: str, timeout_seconds: float, **fields: Any) -> Iterator[ring_pb2.HandoffUpdate]:
         """Call ``Decommission`` or ``Cleanup``.
@@ -247,12 +266,13 @@ class NodeClient:
     def _describe_unsupported(self, service: str) -> str:
         """Explain why the node lacks ``service``, by checking which admin services its port has."""
         message = f"the node at {self.address} does not support {service}"
-        if self._is_implemented(self._gossip.GetNodeInfo, gossip_pb2.GetNodeInfoRequest()):
-            return f"{message}, because it is not a node of a sharded cluster" if service == _RING_SERVICE else message
+        reason = _UNSUPPORTED_REASONS.get(service, "")
+        if self.has_gossip():
+            return message + reason
         if not self._is_implemented(self._repair.GetThrottle, repair_pb2.GetThrottleRequest()):
             return f"{message}; specify its gossip port with -p"
         if service not in _GOSSIP_SERVICES:
-            return message
+            return message + reason
         advice = f"only these commands work: {_REPAIR_COMMANDS}" if self._cluster is None else "omit --cluster"
         return f"the node at {self.address} runs a repair service without gossip; {advice}"
 

@@ -16,9 +16,9 @@ from gossiper_tools.nodetool import (
     jobs,
     maps,
     netstats,
+    owners,
     repair,
     repair_admin,
-    ring,
     status,
     topology,
     user_events,
@@ -79,7 +79,7 @@ def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
 
 
 _SECTIONS: Final[dict[str, tuple[click.Command, ...]]] = {
-    "Inspect the cluster": (status.status, why.why, describecluster.describecluster, ring.ring, ring.getendpoints),
+    "Inspect the cluster": (status.status, why.why, describecluster.describecluster, owners.ring, owners.getendpoints),
     "Inspect a node": (info.info, info.version, netstats.netstats, info.replicas),
     "Gossip": (gossipinfo.gossipinfo, info.failuredetector, gossip.statusgossip, gossip.getseeds, gossip.reloadseeds),
     "Repair": (
@@ -125,7 +125,7 @@ def nodetool() -> None:
     """
 
 
-nodetool.add_command(ring.ring, "describering")
+nodetool.add_command(owners.ring, "describering")
 
 
 def main(args: Sequence[str] | None = None) -> int:

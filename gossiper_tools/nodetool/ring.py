@@ -1,17 +1,12 @@
-"""The ``ring`` and ``getendpoints`` commands, and the descriptions of a sharded cluster that other commands share."""
+"""Describes the partitions, quorums and handoffs of a kvstore cluster, for the commands that show them."""
 
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
-import click
-
-from gossiper_tools.nodetool.errors import NodetoolError
-from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
     address_sort_key,
     format_endpoints,
@@ -60,7 +55,8 @@ def partition_counts_to_json(member: RingMember | None) -> dict[str, int]:
     return {name: 0 if member is None else getattr(member, name) for name in names}
 
 
-def _is_complete(replica: PartitionReplica) -> bool:
+def is_complete(replica: PartitionReplica) -> bool:
+    """Return True if the replica has all rows of its partition."""
     return get_enum_name(replica, "state") == "complete"
 
 
@@ -118,7 +114,7 @@ def list_dependent_partitions(view: DescribeRingResponse, unusable_endpoints: se
     for entry in view.partitions:
         alive = {replica.endpoint for replica in entry.replicas if replica.alive}
         owners = {replica.endpoint for replica in entry.replicas if replica.owner}
-        complete = {replica.endpoint for replica in entry.replicas if _is_complete(replica)}
+        complete = {replica.endpoint for replica in entry.replicas if is_complete(replica)}
         filling = {replica.endpoint for replica in entry.replicas if get_enum_name(replica, "state") == "filling"}
         remaining = alive - local - unusable_endpoints
         # The owners need a majority too, because former owners are about to give up their copies.
@@ -146,7 +142,7 @@ def list_ring_warnings(view: DescribeRingResponse) -> list[str]:
     if unavailable := [entry for entry in view.partitions if not entry.has_quorum]:
         warnings.append(_describe_missing_quorum(view, unavailable))
     unreadable_count = sum(
-        not entry.lost and not any(replica.alive and _is_complete(replica) for replica in entry.replicas)
+        not entry.lost and not any(replica.alive and is_complete(replica) for replica in entry.replicas)
         for entry in view.partitions
     )
     if unreadable_count:
@@ -240,114 +236,3 @@ def handoff_to_json(view: DescribeRingResponse) -> dict[str, Any]:
         "replication_factor": view.replication_factor,
         "changing_replication_factor": bool(list_unadopted_members(view)),
     }
-
-
-def _format_replica(replica: PartitionReplica) -> str:
-    """Format a replica's address, followed by its state unless it is a live and complete owner."""
-    state = get_enum_name(replica, "state")
-    remarks = [] if state == "complete" else ["pending" if state == "none" else str(state)]
-    remarks += [] if replica.alive else ["down"]
-    return escape_unprintable(replica.endpoint) + (f" ({', '.join(remarks)})" if remarks else "")
-
-
-def _is_settled(partition: Partition) -> bool:
-    return all(replica.owner and replica.alive and _is_complete(replica) for replica in partition.replicas)
-
-
-def format_ring(view: DescribeRingResponse, partitions: Sequence[Partition]) -> str:
-    """Format a table with one row for each of ``partitions``, followed by the warnings about the cluster."""
-
-    def join(replicas: Sequence[PartitionReplica], *, owner: bool) -> str:
-        return ", ".join(_format_replica(replica) for replica in replicas if replica.owner == owner)
-
-    rows = [
-        (
-            str(entry.partition),
-            f"0x{entry.token_range.first:016x}",
-            ("LOST: " if entry.lost else "") + join(entry.replicas, owner=True),
-            join(entry.replicas, owner=False),
-        )
-        for entry in partitions
-    ]
-    header = ("Partition", "First token", "Owners", "Previous owners" if any(row[3] for row in rows) else "")
-    factor = format_replication_factor(view)
-    lines = [f"Keyspace: {escape_unprintable(view.keyspace)}", f"Replication factor: {factor}", ""]
-    lines += format_table([header, *rows]) if rows else ["Every partition is complete on its owners, and they are up."]
-    warnings = [f"Note: {warning}" for warning in list_ring_warnings(view)]
-    if warnings:
-        lines += ["", *warnings]
-    return "\n".join(lines)
-
-
-@node_command(
-    "nodetool ring", "nodetool ring --unsettled", "nodetool ring --output json | jq '.partitions[7].replicas'"
-)
-@click.argument("keyspace", default="")
-@click.option("--unsettled", is_flag=True, help="Show only partitions that are moving or have a node down.")
-def ring(options: Options, keyspace: str, *, unsettled: bool) -> None:
-    """Show the owners of each partition.
-
-    The primary is listed first. A new owner is pending, enrolling or filling until it has all rows. A previous owner
-    serves reads until then, and is draining until it has dropped the partition.
-    """
-    with connect(options) as node:
-        view = node.call_ring("DescribeRing", keyspace=keyspace)
-    partitions = [entry for entry in view.partitions if not (unsettled and _is_settled(entry))]
-    content = {
-        "keyspace": view.keyspace,
-        **ring_state_to_json(view),
-        "members": [
-            message_to_dict(member)
-            for member in sorted(view.members, key=lambda member: address_sort_key(member.endpoint))
-        ],
-        "partitions": [message_to_dict(entry) for entry in partitions],
-    }
-    options.show(content, format_ring(view, partitions))
-
-
-@node_command(
-    "nodetool getendpoints user:42",
-    "nodetool getendpoints --hex 00ff",
-    "nodetool getendpoints user:42 --output json | jq .read_endpoints",
-)
-@click.argument("words", nargs=-1, required=True, metavar="[KEYSPACE [TABLE]] KEY")
-@click.option("--hex", "is_hex", is_flag=True, help="KEY is in hexadecimal.")
-def getendpoints(options: Options, words: tuple[str, ...], *, is_hex: bool) -> None:
-    """Show the nodes that own a key.
-
-    The owners are printed one per line, with the primary first. If the key's partition is moving or an owner is down,
-    the state of each replica is printed to standard error. The exit status is 1 if the partition is lost, or if the
-    cluster has not been created. The owners do not depend on TABLE.
-    """  # noqa: DOC501 - This docstring is the --help text.
-    if len(words) > 3:
-        raise click.UsageError(f"unexpected argument {words[3]!r}", click.get_current_context())
-    keyspace = words[0] if len(words) > 1 else ""
-    key = words[-1]
-    try:
-        key_bytes = bytes.fromhex(key.removeprefix("0x")) if is_hex else os.fsencode(key)
-    except ValueError:
-        raise click.UsageError(f"{key!r} is not a hexadecimal key", click.get_current_context()) from None
-    with connect(options) as node:
-        response = node.call_ring("GetEndpoints", keyspace=keyspace, key=key_bytes)
-    partition, replicas = response.partition, response.partition.replicas
-    owners = [replica.endpoint for replica in replicas if replica.owner]
-    content = {
-        "key_hex": key_bytes.hex(),
-        "token": response.token,
-        **message_to_dict(partition),
-        "endpoints": owners,
-        "write_endpoints": [
-            replica.endpoint for replica in replicas if get_enum_name(replica, "state") in {"filling", "complete"}
-        ],
-        "read_endpoints": [replica.endpoint for replica in replicas if _is_complete(replica)],
-    }
-    options.show(content, "\n".join(map(escape_unprintable, owners)))
-    if not response.created:
-        raise NodetoolError("the cluster has not been created, so no node holds this key; see 'nodetool status'")
-    if partition.lost:
-        raise NodetoolError(
-            f"partition {partition.partition} is lost, so no node holds this key; see 'nodetool status'"
-        )
-    if not options.json and not _is_settled(partition):
-        states = ", ".join(_format_replica(replica) for replica in replicas)
-        click.echo(f"nodetool: partition {partition.partition} is currently on {states}", err=True)

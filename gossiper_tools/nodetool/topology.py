@@ -17,6 +17,7 @@ from gossiper_tools.nodetool.errors import (
     NodetoolError,
     OutputError,
     UnreachableError,
+    UnsupportedServiceError,
 )
 from gossiper_tools.nodetool.members import list_members
 from gossiper_tools.nodetool.options import PORT_DEFAULT, Options, connect, node_command, parse_address
@@ -222,10 +223,13 @@ def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) 
 
     A node of a sharded cluster drops a partition automatically, as soon as all of its owners have the rows. This
     command waits for that, and shows what the node is waiting for.
-    """
+    """  # noqa: DOC501 - This docstring is the --help text.
     with connect(options, must_be_unique=True) as node:
         continuation = "the node continues the cleanup by itself"
-        update = _follow_handoff(node, options, "Cleanup", handoff_timeout_seconds, continuation, keyspace=keyspace)
+        try:
+            update = _follow_handoff(node, options, "Cleanup", handoff_timeout_seconds, continuation, keyspace=keyspace)
+        except UnsupportedServiceError as error:
+            raise NodetoolError(f"{error.message}; under a placement, 'nodetool repair' drops stray rows") from None
     options.show(
         {"endpoint": update.endpoint, "rows_dropped": update.rows_dropped},
         f"The node holds only partitions that it owns; {format_count(update.rows_dropped, 'surplus row')} dropped",

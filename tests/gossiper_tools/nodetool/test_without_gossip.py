@@ -10,7 +10,7 @@ from commands import run_nodetool, serve_admin
 from antientropy import FixedMembership, MemoryRowStore, RepairAdmin, RepairService
 
 GOSSIP_COMMANDS = (
-    "status,why 127.0.0.2:7100,describecluster,ring,getendpoints kv key,info,version,netstats,gossipinfo,"
+    "status,why 127.0.0.2:7100,describecluster,info,version,netstats,gossipinfo,"
     "failuredetector,statusgossip,getseeds,reloadseeds,drain,decommission,assassinate 127.0.0.2:7100,cleanup,"
     "removenode 00000000-0000-4000-8000-000000000001,setreplicationfactor 3,recreate,jobs,maps,getentry flags key,"
     "setentry flags key 1,deleteentry flags key,event deploy"
@@ -44,6 +44,8 @@ async def test_repair_command_works(capsys: pytest.CaptureFixture[str], port: in
 @pytest.mark.parametrize(
     ("command", "status", "keyword"),
     [
+        ("ring", 1, "placement"),
+        ("getendpoints kv key", 1, "placement"),
         ("repair -local", 2, "-local"),
         ("repair --cluster shop", 1, "--cluster"),
         ("repair_admin schedule", 1, "schedule"),
