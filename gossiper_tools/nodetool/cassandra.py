@@ -18,9 +18,12 @@ from peerkit.cli import CommandGroup
 _COMMANDS: Final = {
     "nodetool": {
         "snapshot listsnapshots clearsnapshot enablebackup disablebackup statusbackup": (
-            "nodes keep no snapshots; use 'kvstore backup'"
+            "nodes keep no snapshots; back up the store with its own tools, such as 'kvstore backup' for kvstore"
         ),
-        "import refresh": "there are no SSTables; use 'kvstore restore' or 'kvstore load'",
+        "import refresh": (
+            "there are no SSTables; fill the store with its own tools, such as 'kvstore restore' or 'kvstore load' "
+            "for kvstore"
+        ),
         "flush": "there are no memtables, and writes go directly to the store; omit this step",
         "compact compactionstats compactionhistory garbagecollect upgradesstables getsstables stop "
         "enableautocompaction disableautocompaction statusautocompaction getcompactionthroughput "
@@ -28,7 +31,7 @@ _COMMANDS: Final = {
         "scrub verify": "there are no SSTables; 'nodetool repair -full' verifies every row",
         "tablestats cfstats": "a keyspace has no tables; 'nodetool replicas' shows its row counts",
         "tpstats gcstats proxyhistograms tablehistograms cfhistograms toppartitions clientstats sjk": (
-            "there is no JMX; a node that is started with --listen-web serves its statistics at /metrics"
+            "there is no JMX; a node with listen_web or --listen-web serves its statistics at /metrics"
         ),
         "enablehandoff disablehandoff statushandoff pausehandoff resumehandoff truncatehints listpendinghints": (
             "there are no hints; 'nodetool repair' delivers missed writes"
@@ -38,9 +41,12 @@ _COMMANDS: Final = {
         ),
         "statusbinary statusthrift": "there is no CQL or Thrift; 'nodetool status' names nodes that are not serving",
         "stopdaemon": "a node may be part of an application; send SIGTERM to its process",
-        "bootstrap join move rebuild": "partitions are placed and fetched automatically; see 'nodetool netstats'",
-        "getlogginglevels setlogginglevel": "the level is set at startup; use the node's --log-level",
-        "gettimeout settimeout": "the timeout is set at startup; use the node's --request-timeout-seconds",
+        "bootstrap join move rebuild": (
+            "kvstore and a Replicator fetch their rows automatically; under a placement, run 'nodetool repair' after "
+            "the owners have changed"
+        ),
+        "getlogginglevels setlogginglevel": "the application sets the level; kvstore has --log-level",
+        "gettimeout settimeout": "the application sets the timeout; kvstore has --request-timeout-seconds",
         "invalidatekeycache invalidaterowcache invalidatecountercache": "there is no such cache; omit this step",
         "resetlocalschema reloadlocalschema rebuild_index": "there is no schema or secondary index; omit this step",
     },
@@ -66,10 +72,10 @@ _OPTIONS: Final = {
         "-paxos-only --paxos-only -skip-paxos --skip-paxos": "there is no Paxos state to repair",
         "-iuk --ignore-unreplicated-keyspaces": "a keyspace with only one replica is not an error; omit it",
     },
-    "cleanup": {"-j --jobs": "the node drops partitions by itself, and this command only waits; omit it"},
+    "cleanup": {"-j --jobs": "kvstore drops partitions by itself, and this command only waits; omit it"},
     "info": {"-T --tokens": "nodes own partitions instead of tokens; use 'nodetool ring'"},
     "list": {"-a --all": "finished repairs have their own list; use 'nodetool repair_admin history'"},
-    "cancel": {"-f --force": "only its coordinator knows about a repair; omit it, and connect to that node"},
+    "cancel": {"-f --force": "only its coordinators know about a repair; omit it, and connect to one"},
 }
 
 

@@ -57,8 +57,8 @@ _UNLIMITED_VALUES: Final = ("0", "none", "unlimited")
 def repair_admin(ctx: click.Context) -> None:
     """List, cancel, throttle and schedule repairs.
 
-    A repair is identified by its repair ID or a prefix of it. Only the node that coordinates a repair knows about it.
-    The default command is list.
+    A repair is identified by its repair ID or a prefix of it. Its history entry is on the node that started it.
+    A node that coordinates a part of a repair lists that part while it runs. The default command is list.
     """
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_command)
@@ -105,7 +105,8 @@ def history(options: Options, *, limit: int) -> None:
 def cancel(options: Options, *, repair_id: str, cancel_all: bool) -> None:
     """Cancel one repair or all repairs.
 
-    Rows that were already streamed are kept, so the next repair only handles the rest.
+    Cancelling a part of a repair cancels the whole repair. Rows that were already streamed are kept, so the next repair
+    only handles the rest.
     """  # noqa: DOC501 - This docstring is the --help text.
     if bool(repair_id) == cancel_all:
         raise click.UsageError("specify either one repair ID or --all", click.get_current_context())

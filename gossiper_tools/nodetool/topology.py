@@ -166,17 +166,22 @@ def _follow_factor_change(node: NodeClient, options: Options, factor: int, timeo
     "nodetool decommission --output json | jq '.uninformed_peers'",
 )
 @click.option(
-    "-f", "--force", is_flag=True, help="Leave even if too few nodes remain. Partitions are still handed off."
+    "-f",
+    "--force",
+    is_flag=True,
+    help="In kvstore, leave even if too few nodes remain. Partitions are still handed off.",
 )
-@click.option("--cancel", is_flag=True, help="Stop a decommission. The node takes its partitions back.")
+@click.option("--cancel", is_flag=True, help="In kvstore, stop a decommission. The node takes its partitions back.")
 @_handoff_timeout_option
 def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout_seconds: float) -> None:
     """Permanently remove this node from the cluster.
 
-    A node of a sharded cluster first hands off its partitions. Ctrl-C does not stop that, and running the command again
-    shows its progress. The node then stops serving clients. The exit status is 4 if some live nodes have not confirmed
-    the departure; they will learn of it through gossip. A store node that has left can only be restarted with --rejoin
-    or with an empty data directory.
+    The exit status is 4 if some live nodes have not confirmed the departure; they will learn of it through gossip.
+
+    A kvstore node first hands off its partitions. Ctrl-C does not stop that, and running the command again shows its
+    progress. The node then stops serving clients, and can only be restarted with --rejoin or an empty data directory.
+
+    Other nodes hand off no rows, so run 'nodetool repair' first. Before that, take the node out of any placement.
     """  # noqa: DOC501 - This docstring is the --help text.
     if cancel and force:
         raise click.UsageError("--cancel and --force are mutually exclusive", click.get_current_context())
@@ -221,8 +226,8 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
 def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) -> None:
     """Wait until the node holds only its own partitions.
 
-    A node of a sharded cluster drops a partition automatically, as soon as all of its owners have the rows. This
-    command waits for that, and shows what the node is waiting for.
+    A kvstore node drops a partition automatically, as soon as all of its owners have the rows. This command waits for
+    that, and shows what the node is waiting for. Under a placement, use 'nodetool repair', which drops stray rows.
     """  # noqa: DOC501 - This docstring is the --help text.
     with connect(options, must_be_unique=True) as node:
         continuation = "the node continues the cleanup by itself"
@@ -242,7 +247,7 @@ def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) 
 def setreplicationfactor(options: Options, *, factor: int, handoff_timeout_seconds: float) -> None:
     """Change the number of copies of each row.
 
-    The change applies to the whole sharded cluster, which keeps serving requests. It needs at least FACTOR nodes, and
+    Only kvstore has this command. Its cluster keeps serving requests. The change needs at least FACTOR nodes, and
     all members must be up. The command waits until every member has adopted the new factor. Ctrl-C does not stop the
     change, and running the command again shows its progress.
 
@@ -297,7 +302,7 @@ def _wait_until_readable(node: NodeClient) -> None:
 def recreate(options: Options, *, is_confirmed: bool) -> None:
     """Make lost partitions available again.
 
-    A partition of a sharded cluster is lost when all nodes that had a complete copy have been removed, have lost
+    A partition of kvstore is lost when all nodes that had a complete copy have been removed, have lost
     their stores or were rolled back. This command merges the copies that are left, and waits until they can be read.
     Stale copies drop the rows that a newer copy supersedes.
     Writes and deletions that none of them has are given up. All members must be up.
@@ -370,7 +375,7 @@ def _check_drain(node: NodeClient) -> list[str]:
     return [f"requests for {subject} fail until this node is back, because the other copies are not a quorum"]
 
 
-@node_command("nodetool drain && systemctl restart kvstore", "nodetool drain --force   # to stop a whole cluster")
+@node_command("nodetool drain && systemctl restart myservice", "nodetool drain --force   # to stop a whole cluster")
 @click.option("-f", "--force", is_flag=True, help="Drain even if partitions lose their quorum.")
 def drain(options: Options, *, force: bool) -> None:
     """Stop serving clients and gossiping.
@@ -410,10 +415,11 @@ def removenode(options: Options, host_id: str, *, force: bool) -> None:
 
     HOST_ID can be abbreviated to any unique prefix. The removal takes effect immediately.
 
-    In a sharded cluster, the other nodes then take over its partitions; follow that with 'nodetool status'. The node's
+    In kvstore, the other nodes then take over its partitions; follow that with 'nodetool status'. The node's
     store is never accepted again.
 
-    In other clusters, no data is streamed. The node is a member again if it restarts, or if it was merely partitioned.
+    In other clusters, no data is streamed. If a placement then names new owners, run 'nodetool repair' to fill them.
+    The node is a member again if it restarts, or if it was merely partitioned.
     """
     with connect(options) as node:
         response = node.execute("Remove", _EXCHANGE_SECONDS, host_id=host_id, force=force)
@@ -431,7 +437,7 @@ def removenode(options: Options, host_id: str, *, force: bool) -> None:
 def assassinate(options: Options, *, target: tuple[str, int | None], force: bool) -> None:
     """Forcibly remove an endpoint from the cluster.
 
-    This is a last resort. Try removenode first. A member of a sharded cluster can only be removed with removenode.
+    This is a last resort. Try removenode first. A kvstore node can only be removed with removenode.
     The default port is 7000.
     """
     host, port = target
