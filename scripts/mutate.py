@@ -90,7 +90,11 @@ TARGETS: Final = {
     "election": ("antientropy/replicator/election.py", "antientropy/replicator/test_sources_and_election.py"),
     "sources": ("antientropy/replicator/sources.py", "antientropy/replicator/test_sources_and_election.py"),
     "repair_placement": ("antientropy/repair/placement.py", "antientropy/test_placement.py"),
-    "stray_rows": ("antientropy/repair/coordinator/handoff.py", "antientropy/test_placement.py"),
+    "stray_rows": ("antientropy/repair/handoff.py", "antientropy/test_placement.py antientropy/test_ring_repair.py"),
+    "repair_outcome": (
+        "antientropy/repair/outcome.py",
+        "antientropy/test_placement.py antientropy/test_ring_repair.py",
+    ),
     "pushes": (
         "antientropy/replicator/pushes.py",
         " ".join(f"antientropy/replicator/test_{name}.py" for name in ("pushes", "hints", "handover")),

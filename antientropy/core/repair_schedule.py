@@ -160,7 +160,7 @@ class RangeState:
 
 @dataclass(slots=True)
 class RepairSchedule:
-    """Tracks the ranges that a node repairs automatically, and decides when each is due.
+    """Tracks the ranges of one keyspace that a node repairs automatically, and decides when each is due.
 
     Args:
         settings: The repair period and time windows.
@@ -204,16 +204,10 @@ class RepairSchedule:
         self.ranges = list(states)
 
     def get_due_ranges(self, now: float, utc_offset: float = 0.0) -> list[RangeState]:
-        """Return the due ranges of one keyspace, choosing the keyspace that has gone unrepaired the longest."""
+        """Return the ranges that are due, and whose replicas are all up."""
         if not self.is_in_window(now, utc_offset):
             return []
-        due_ranges = [
-            state for state in self.ranges if not state.dead_replicas and self.due_at(state, utc_offset) <= now
-        ]
-        if not due_ranges:
-            return []
-        oldest_range = min(due_ranges, key=lambda state: state.period_start)
-        return [state for state in due_ranges if state.keyspace == oldest_range.keyspace]
+        return [state for state in self.ranges if not state.dead_replicas and self.due_at(state, utc_offset) <= now]
 
     def record_failure(self, state: RangeState, now: float, reason: str) -> None:
         """Record a failed repair, and schedule a retry with exponential backoff."""

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import ALL_TOKENS, TOKEN_BITS, TokenRange
+from antientropy.repair.history import fetch_peer_histories, summarize_ranges
 from antientropy.repair.local import LocalNode
-from antientropy.repair.membership import Membership, is_covered
+from antientropy.repair.membership import Membership, ReplicatedRange, is_covered
 from antientropy.repair.models import (
+    RangeSummary,
     ReplicaDescription,
 )
 from antientropy.replicas.indexed import in_thread
@@ -50,3 +53,15 @@ def _describe_placement(membership: Membership, keyspace: str) -> ReplicaDescrip
         held_ratio=ratios.get(membership.local_endpoint, 0.0),
         held_ratios={membership.local_endpoint: 0.0} | ratios if is_covered(TokenRange.full(), ranges) else {},
     )
+
+
+async def summarize(
+    node: LocalNode, keyspace: str, ranges: Sequence[ReplicatedRange], *, ask_peers: bool
+) -> list[RangeSummary]:
+    """Report when each of ``ranges`` was last repaired with all of its replicas, or raise ``StoreError``."""
+    entries, unreachable_peers = list(node.history.ranges(keyspace)), frozenset[str]()
+    if ask_peers:
+        peer_entries, unreachable_peers = await fetch_peer_histories(node.transport, node.membership, keyspace, ranges)
+        entries += peer_entries
+    watermarks = await in_thread(node.executor, node.watermarks[keyspace].read)
+    return summarize_ranges(keyspace, ranges, entries, watermarks.purge_watermarks, unreachable_peers)

@@ -4,8 +4,8 @@ The history is kept in memory and in a JSON Lines file, so that it survives a re
 operators and by the scheduler, which treats a missing entry as "not repaired yet". Losing entries is therefore
 safe, and a full disk or a corrupt file never prevents a repair from running.
 
-Each node records only the repairs that it coordinated. To find out when a range was last repaired, the histories of all
-of its replicas must be combined.
+Without a placement, a node records only the ranges that it coordinated. To find out when a range was last repaired, the
+histories of all of its replicas must be combined.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import math
 from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from heapq import heappop, heappush
 from pathlib import Path
@@ -338,51 +339,48 @@ def build_history_response(repaired_ranges: Iterable[RepairedRange]) -> pb.Recal
 
 
 async def fetch_peer_histories(
-    transport: PeerTransport, membership: Membership, keyspace: str
+    transport: PeerTransport, membership: Membership, keyspace: str, ranges: Sequence[ReplicatedRange] | None = None
 ) -> tuple[list[RepairedRange], frozenset[str]]:
-    """Fetch the histories of all other replicas.
-
-    Repairs that involved a different set of replicas than the current one are ignored.
+    """Fetch the histories of all other replicas of ``ranges``, or by default of the local ranges.
 
     Returns:
         The history entries, and the endpoints of the replicas that are down or did not respond.
     """
-    local_ranges = membership.ranges(keyspace)
-    replicas = {codec.hash_replicas(part.replicas): tuple(sorted(part.replicas)) for part in local_ranges}
-    peers = {endpoint for part in local_ranges for endpoint in part.replicas} - {membership.local_endpoint}
-    live_peers = sorted(endpoint for endpoint in peers if membership.is_alive(endpoint))
-    results = await asyncio.gather(
-        *[_fetch_history(transport, endpoint, keyspace, replicas) for endpoint in live_peers]
-    )
-    histories = {
-        endpoint: entries for endpoint, entries in zip(live_peers, results, strict=True) if entries is not None
-    }
-    return [part for entries in histories.values() for part in entries], frozenset(peers - histories.keys())
+    ranges = membership.ranges(keyspace) if ranges is None else ranges
+    peers = {endpoint for part in ranges for endpoint in part.replicas} - {membership.local_endpoint}
+    live_peers, entries = sorted(filter(membership.is_alive, peers)), []
+    request, replicas_by_hash = pb.RecallRequest(keyspace=keyspace), hash_replica_sets(ranges)
+    responses = await asyncio.gather(*(recall(transport, endpoint, request) for endpoint in live_peers))
+    for endpoint, response in zip(live_peers, responses, strict=True):
+        if response is not None:
+            with suppress(PeerMessageError):
+                entries += parse_repaired_ranges(response.ranges, replicas_by_hash)
+                peers.remove(endpoint)
+    return entries, frozenset(peers)
 
 
-async def _fetch_history(
-    transport: PeerTransport, endpoint: str, keyspace: str, replicas_by_hash: dict[int, tuple[str, ...]]
-) -> list[RepairedRange] | None:
+async def recall(transport: PeerTransport, endpoint: str, request: pb.RecallRequest) -> pb.RecallResponse | None:
+    """Return the response of a peer, or None if it does not reply in time."""
     try:
-        response = await transport.connect(endpoint).unary(
-            "Recall", pb.RecallRequest(keyspace=keyspace), FETCH_TIMEOUT_SECONDS
-        )
-        return (
-            None if not isinstance(response, pb.RecallResponse) else _parse_history_response(response, replicas_by_hash)
-        )
-    except (CallError, PeerMessageError) as error:
-        logger.debug("failed to fetch the repair history from %s for keyspace %s: %s", endpoint, keyspace, error)
+        response = await transport.connect(endpoint).unary("Recall", request, FETCH_TIMEOUT_SECONDS)
+    except CallError as error:
+        logger.debug("failed to fetch the repair history from %s: %s", endpoint, error)
         return None
+    return response if isinstance(response, pb.RecallResponse) else None
 
 
-def _parse_history_response(
-    response: pb.RecallResponse, replicas_by_hash: dict[int, tuple[str, ...]]
+def hash_replica_sets(ranges: Iterable[ReplicatedRange]) -> dict[int, tuple[str, ...]]:
+    """Return the sorted replicas of each of ``ranges``, by their hash."""
+    return {codec.hash_replicas(part.replicas): tuple(sorted(part.replicas)) for part in ranges}
+
+
+def parse_repaired_ranges(
+    entries: Sequence[pb.RepairedRange], replicas_by_hash: dict[int, tuple[str, ...]]
 ) -> list[RepairedRange]:
-    if len(response.ranges) > REPAIRED_RANGES_MAX:
-        raise PeerMessageError(
-            f"too many repaired ranges: expected at most {REPAIRED_RANGES_MAX}, got {len(response.ranges)}"
-        )
-    if not all(math.isfinite(entry.repaired_at) and entry.repaired_at >= 0 for entry in response.ranges):
+    """Return the entries that involved one of the current sets of replicas, or raise ``PeerMessageError``."""
+    if len(entries) > REPAIRED_RANGES_MAX:
+        raise PeerMessageError(f"too many repaired ranges: expected at most {REPAIRED_RANGES_MAX}, got {len(entries)}")
+    if not all(math.isfinite(entry.repaired_at) and entry.repaired_at >= 0 for entry in entries):
         raise PeerMessageError("invalid repair time: expected a finite, non-negative number of seconds")
     return [
         RepairedRange(
@@ -391,6 +389,6 @@ def _parse_history_response(
             repaired_at=entry.repaired_at,
             differences=entry.differences,
         )
-        for entry in response.ranges
+        for entry in entries
         if entry.replicas_hash in replicas_by_hash
     ]

@@ -23,6 +23,8 @@ TEXTS: Final = MappingProxyType(
         "antientropy_requests_total{keyspace}": "Requests sent to other replicas.",
         "antientropy_repair_seconds_total{keyspace}": "Total duration of finished repairs, in seconds.",
         "antientropy_strategies_total{keyspace,strategy}": "Searches for differences, by strategy.",
+        "antientropy_stray_rows{keyspace}": "Rows that the last repair has left on this node, although its placement "
+        "does not name it as their owner.",
         "antientropy_missed_pushes_total{keyspace}": "Times that a `Replicator` could not push rows to a store, which "
         "then gets them by a retry or a repair.",
         "antientropy_replicator_unrepaired_seconds{keyspace}": "The time since the start of the last complete repair "

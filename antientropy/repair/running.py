@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Final
 
 from antientropy import limits
+from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import (
     RepairRequestError,
@@ -19,7 +20,7 @@ from antientropy.errors import (
     StoreError,
 )
 from antientropy.repair.coordinator.context import RepairContext
-from antientropy.repair.coordinator.coordinator import RepairCoordinator
+from antientropy.repair.coordinator.coordinator import RepairCoordinator, list_local_ranges
 from antientropy.repair.coordinator.progress import RepairProgress
 from antientropy.repair.coordinator.report import add_findings
 from antientropy.repair.local import LocalNode
@@ -33,6 +34,7 @@ from antientropy.repair.models import (
     UpdateKind,
 )
 from antientropy.repair.outcome import Outcome
+from antientropy.v1.admin_pb2 import RepairPart
 from peerkit.rpc.channels import is_cancelling
 from peerkit.tracing import span
 
@@ -61,21 +63,36 @@ class RunningRepairs:
         )
 
     async def follow(
-        self, keyspace: str, ranges: Sequence[SelectedRange], options: RepairOptions, wait_seconds: float | None
+        self,
+        keyspace: str,
+        ranges: Sequence[SelectedRange],
+        options: RepairOptions,
+        wait_seconds: float | None,
+        part: RepairPart | None = None,
     ) -> AsyncGenerator[RepairUpdate, None]:
         """Run a repair of ``ranges``, and yield its updates. Closing the generator cancels the repair."""
         node = self._node
         wait_seconds = limits.LEASE_WAIT_SECONDS if wait_seconds is None else wait_seconds
         repair_id = str(uuid.UUID(int=node.random.getrandbits(128), version=4))
-        if obstacle := self._describe_overlap(keyspace, ranges):
-            message = f"Waiting: {obstacle}"
-            yield RepairUpdate(repair_id, message, RepairState.PREPARING, 0.0, RepairStatistics(), kind=UpdateKind.WAIT)
-        await self._wait_for_overlapping_repairs(keyspace, ranges, wait_seconds)
+        held, clock = list_local_ranges(ranges, node.membership.local_endpoint), asyncio.get_running_loop().time
+        deadline, message = clock() + wait_seconds, None
+        while obstacle := self._describe_overlap(keyspace, held):
+            if message is not None and clock() >= deadline:
+                raise RepairRunningError(f"{obstacle}; wait for it to finish, or cancel it")
+            if message is None or part is not None:  # The updates of a part show that its node is alive.
+                message = "" if message is not None else f"Waiting: {obstacle}"
+                yield RepairUpdate(
+                    repair_id, message, RepairState.PREPARING, 0.0, RepairStatistics(), kind=UpdateKind.WAIT
+                )
+            await asyncio.sleep(_OVERLAP_POLL_SECONDS)
         # There is no await until the repair is listed, so of two that start concurrently, the second sees the first.
         if self._is_stopped:
             raise ServiceStoppedError("the repair service is not running")
         progress = RepairProgress(repair_id, node.clock, trace=options.trace)
         outcome = Outcome(ranges, node.membership.allows_stray_rows)
+        outcome.failed_peers = dict.fromkeys(part.failed if part else (), "has failed earlier in the repair")
+        # Without other coordinators, the failure of the local store ends the repair.
+        is_spread = outcome.allows_stray_rows or len(held) < len(ranges)
         repair = self._repairs[repair_id] = RepairCoordinator(
             RepairContext(
                 repair_id=repair_id,
@@ -85,6 +102,8 @@ class RunningRepairs:
                 node=node,
                 progress=progress,
                 outcome=outcome,
+                may_delegate=is_spread and part is None and options.mode is not RepairMode.PULL,
+                part=part,
             )
         )
         task = asyncio.create_task(self._run(repair), name=f"antientropy repair {keyspace}")
@@ -136,21 +155,6 @@ class RunningRepairs:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _wait_for_overlapping_repairs(
-        self, keyspace: str, ranges: Sequence[SelectedRange], seconds: float
-    ) -> None:
-        """Wait until no running repair on this node overlaps ``ranges``.
-
-        Raises:
-            RepairRunningError: An overlapping repair did not finish in time.
-        """
-        monotonic_clock = asyncio.get_running_loop().time
-        deadline = monotonic_clock() + seconds
-        while obstacle := self._describe_overlap(keyspace, ranges):
-            if monotonic_clock() >= deadline:
-                raise RepairRunningError(f"{obstacle}; wait for it to finish, or cancel it")
-            await asyncio.sleep(_OVERLAP_POLL_SECONDS)
-
     def _describe_overlap(self, keyspace: str, ranges: Sequence[SelectedRange]) -> str:
         """Return a clause that names a running repair which overlaps ``ranges``, or an empty string."""
         for repair_id, repair in self._repairs.items():
@@ -166,7 +170,8 @@ class RunningRepairs:
                 await repair.run()
             finally:
                 info = repair.info
-                self._node.metrics.record_repair(info.keyspace, info.state, info.statistics, info.mode)
+                if repair.context.part is None:  # The node that has started the repair counts the sum.
+                    self._node.metrics.record_repair(info.keyspace, info.state, info.statistics, info.mode)
                 self._unregister(repair)
                 if trace_span is not None:
                     trace_span.set_attributes(
@@ -192,7 +197,7 @@ async def finish_repair(
 
 def _overlaps(repair: RepairCoordinator, keyspace: str, ranges: Sequence[SelectedRange]) -> bool:
     """Return whether ``repair`` covers any part of ``ranges`` in ``keyspace``."""
-    all_ranges = sorted(selection.token_range for selection in (*repair.context.outcome.ranges, *ranges))
+    all_ranges = sorted(selection.token_range for selection in (*repair.claimed_ranges, *ranges))
     return repair.context.keyspace == keyspace and any(
         following.first <= preceding.last for preceding, following in pairwise(all_ranges)
     )

@@ -55,32 +55,42 @@ class _MergeCheck:
         newest_first = np.concatenate(merged[::-1])  # Of a key that was merged twice, np.unique keeps the first.
         self._key_hashes, positions = np.unique(newest_first[:, 0], return_index=True)
         self._merged, self._example_key = newest_first.take(positions, axis=0), example_key
-        self._unchanged_count = self._replaced_count = self._wrong_count = 0
+        # A scan may repeat a key, as that of Redis does, so these are masks of the merged rows and not counts.
+        self._is_seen, self._is_outdated, self._is_replaced, self._is_unchanged, self._is_wrong = np.zeros(
+            (5, len(self._merged)), np.bool_
+        )
         self._wrong_key = b""
-        self.absent_count, self.outdated_count = len(self._merged), 0
+
+    @property
+    def absent_count(self) -> int:
+        return int((~self._is_seen).sum())
+
+    @property
+    def outdated_count(self) -> int:
+        return int(self._is_outdated.sum())
 
     def add(self, rows: Columns) -> None:
         keys, versions, values = rows
         scanned = _compute_fingerprints(keys, versions, values)
-        merged = self._merged.take(self._key_hashes.searchsorted(scanned[:, 0]), axis=0, mode="clip")
+        positions = self._key_hashes.searchsorted(scanned[:, 0])
+        merged = self._merged.take(positions, axis=0, mode="clip")
         is_merged, has_same_version, has_same_value = (scanned == merged).T
         is_later, is_unchanged = scanned[:, 1] > merged[:, 1], has_same_version & has_same_value
-        self.absent_count -= int(is_merged.sum())
-        self.outdated_count += int((is_merged & ~is_later & ~has_same_version).sum())
+        self._is_seen[positions[is_merged]] = True
+        self._is_outdated[positions[is_merged & ~is_later & ~has_same_version]] = True
         # Another value shows a later write. The same value with a new version is what a trigger leaves.
-        self._replaced_count += int((is_merged & is_later & ~has_same_value).sum())
-        self._unchanged_count += int((is_merged & is_unchanged).sum())
+        self._is_replaced[positions[is_merged & is_later & ~has_same_value]] = True
+        self._is_unchanged[positions[is_merged & is_unchanged]] = True
         if len(wrong := np.flatnonzero(is_merged & ~is_later & ~is_unchanged)):
-            self._wrong_count += len(wrong)
-            self._wrong_key = keys[wrong[-1]]
+            self._is_wrong[positions[wrong]], self._wrong_key = True, keys[wrong[-1]]
 
     def describe_problem(self, *, needs_all: bool) -> str:
-        if self._wrong_count:
+        if wrong_count := int(self._is_wrong.sum()):
             return (
-                f"{format_count(self._wrong_count, 'merged row')}, such as {decode_field(self._wrong_key)!r}, came "
+                f"{format_count(wrong_count, 'merged row')}, such as {decode_field(self._wrong_key)!r}, came "
                 "back older or with a conflicting value; merge() must commit newer rows unchanged"
             )
-        if not self._unchanged_count and self._replaced_count < len(self._merged):
+        if not self._is_unchanged.any() and not self._is_replaced.all():
             return (
                 f"none of the merged rows, such as {decode_field(self._example_key)!r}, came back "
                 "unchanged from scan(): merge() may lack a commit, a trigger, auto_now or a later write may have "

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
-from enum import Enum
+from dataclasses import replace
 from itertools import filterfalse
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import grpc
 import grpc.aio
-from google.protobuf.message import Message
 
 from antientropy.core.modes import STRATEGIES_BY_OPTION, RepairMode
 from antientropy.core.tokens import TokenRange
@@ -25,6 +24,7 @@ from antientropy.errors import (
     UnknownKeyspaceError,
 )
 from antientropy.limits import HISTORY_REPAIRS_MAX, KEYSPACE_BYTES_MAX, REPAIR_SECONDS_MAX, REPLICAS_MAX
+from antientropy.repair.coordinator.parts import create_part_encoder
 from antientropy.repair.models import (
     RangeSummary,
     RepairInfo,
@@ -32,19 +32,17 @@ from antientropy.repair.models import (
     RepairState,
     RepairUpdate,
     ReplicaDescription,
-    UpdateKind,
 )
+from antientropy.repair.rpc.reports import ENUM_NUMBERS, encode_report
 from antientropy.service.checks import check_service
 from antientropy.service.scheduler import RepairScheduler
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
 from peerkit.rpc.admission import require_admin
-from peerkit.rpc.channels import fill_message
 
 if TYPE_CHECKING:
     from antientropy.service.api import RepairService
 
-MessageT = TypeVar("MessageT", bound=Message)
 Context = grpc.aio.ServicerContext[Any, Any]
 
 #: The maximum number of ranges in a request. A node holds at most a few hundred, so more indicates a bug in the client.
@@ -54,12 +52,7 @@ NAME_LENGTH_MAX: Final = 300
 REPAIR_ID_LENGTH_MAX: Final = 64
 HISTORY_LIMIT_DEFAULT: Final = 20
 
-_ENUM_NUMBERS: Final[dict[Enum, int]] = {
-    **{mode: pb.RepairMode.Value(f"REPAIR_MODE_{mode.name}") for mode in RepairMode},
-    **{state: pb.RepairState.Value(f"REPAIR_STATE_{state.name}") for state in RepairState},
-    **{kind: pb.UpdateKind.Value(f"UPDATE_KIND_{kind.name}") for kind in UpdateKind},
-}
-_MODES_BY_NUMBER: Final = {0: RepairMode.REPAIR} | {_ENUM_NUMBERS[mode]: mode for mode in RepairMode}
+_MODES_BY_NUMBER: Final = {0: RepairMode.REPAIR} | {ENUM_NUMBERS[mode]: mode for mode in RepairMode}
 #: The status code for each error, most specific first. Other repair errors are conflicts with ongoing operations.
 _STATUS_CODES: Final = (
     (UnknownKeyspaceError, grpc.StatusCode.NOT_FOUND),
@@ -212,9 +205,15 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         async with _abort_on_error(context):
             options = _parse_options(request)
             keyspace = self._resolve_keyspace(request.keyspace)
-            async with aclosing(self._run_repair(keyspace, options, held_only=request.held_only)) as updates:
+            if request.held_only and self.delegate is self._service:
+                updates = self._service.run_part(keyspace, options, request.part if request.HasField("part") else None)
+            else:  # An operator's repair waits for other repairs until the deadline of its call cancels it.
+                updates = self.delegate.repair(keyspace, options, wait_seconds=REPAIR_SECONDS_MAX)
+            async with aclosing(updates):
+                encode = create_part_encoder() if request.HasField("part") else _encode_update
                 async for update in updates:
-                    yield update
+                    if (message := encode(keyspace, update)) is not None:
+                        yield message
 
     async def ListRepairs(  # noqa: N802 - the name is defined by the gRPC service
         self,
@@ -230,7 +229,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         Returns:
             The running repairs, oldest first.
         """
-        repairs = sorted(_omit_parts(await self._list_repairs()), key=lambda repair: repair.started_at)
+        repairs = sorted(await self._service.active_repairs(), key=lambda repair: repair.started_at)
         return pb.ListRepairsResponse(now=self._clock(), repairs=_encode_repairs(repairs))
 
     async def ListHistory(  # noqa: N802 - the name is defined by the gRPC service
@@ -251,8 +250,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         async with _abort_on_error(context):
             if request.limit > HISTORY_REPAIRS_MAX:
                 raise RepairRequestError(f"limit must be at most {HISTORY_REPAIRS_MAX}, got {request.limit}")
-            repairs = _omit_parts(await self._service.history(), await self._list_repairs())
-            repairs = repairs[: request.limit or HISTORY_LIMIT_DEFAULT]
+            repairs = (await self._service.history())[: request.limit or HISTORY_LIMIT_DEFAULT]
             return pb.ListHistoryResponse(now=self._clock(), repairs=_encode_repairs(repairs))
 
     async def CancelRepairs(  # noqa: N802 - the name is defined by the gRPC service
@@ -274,14 +272,17 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         async with _abort_on_error(context):
             if request.all == bool(request.repair_id):
                 raise RepairRequestError("specify exactly one of repair_id and all")
-            active_repairs = await self._list_repairs()
-            targets = _omit_parts(active_repairs) if request.all else [_find_repair(request.repair_id, active_repairs)]
+            active_repairs = await self._service.active_repairs()
+            targets = active_repairs if request.all else [_find_repair(request.repair_id, active_repairs)]
             for repair in targets:
                 # A repair that finishes while another is being cancelled must not keep the rest running.
                 with suppress(RepairRequestError):
-                    await self._cancel_repair(repair.repair_id)
+                    await self._service.cancel(repair.repair_id)
             finished_repairs_by_id = {repair.repair_id: repair for repair in await self._service.history()}
-            cancelled_repairs = [finished_repairs_by_id.get(repair.repair_id, repair) for repair in targets]
+            cancelled_repairs = [  # The history has no parts.
+                finished_repairs_by_id.get(repair.repair_id, replace(repair, state=RepairState.CANCELLED))
+                for repair in targets
+            ]
             return pb.CancelRepairsResponse(cancelled=_encode_repairs(cancelled_repairs))
 
     async def SummarizeRepairs(  # noqa: N802 - the name is defined by the gRPC service
@@ -386,24 +387,6 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         await scheduler.refresh()
         return pb.PauseScheduleResponse(schedule=encode_report(pb.Schedule(now=self._clock()), scheduler.status()))
 
-    async def _run_repair(
-        self,
-        keyspace: str,
-        options: RepairOptions,
-        *,
-        held_only: bool,  # noqa: ARG002 - a membership does not report the ranges of other nodes
-    ) -> AsyncGenerator[pb.RepairUpdate, None]:
-        # An operator's repair waits for other repairs until the deadline of its call cancels it.
-        async with aclosing(self.delegate.repair(keyspace, options, wait_seconds=REPAIR_SECONDS_MAX)) as updates:
-            async for update in updates:
-                yield encode_report(pb.RepairUpdate(keyspace=keyspace), update)
-
-    async def _list_repairs(self) -> list[RepairInfo]:
-        return await self._service.active_repairs()
-
-    async def _cancel_repair(self, repair_id: str) -> None:
-        await self._service.cancel(repair_id)
-
     async def _require_scheduler(self, context: Context) -> RepairScheduler:
         if self._scheduler is None:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this node has no repair schedule")
@@ -422,10 +405,8 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         return self._service.keyspaces[0]
 
 
-def _omit_parts(repairs: Sequence[RepairInfo], other_repairs: Sequence[RepairInfo] = ()) -> list[RepairInfo]:
-    """Return ``repairs`` without the parts whose parent is on this node too, because their rows would count twice."""
-    local_ids = {repair.repair_id for repair in (*repairs, *other_repairs)}
-    return [repair for repair in repairs if repair.parent_id not in local_ids]
+def _encode_update(keyspace: str, update: RepairUpdate) -> pb.RepairUpdate | None:
+    return encode_report(pb.RepairUpdate(keyspace=keyspace), update)
 
 
 def _find_repair(prefix: str, repairs: list[RepairInfo]) -> RepairInfo:
@@ -497,8 +478,3 @@ def _validate_names(names: Sequence[str], label: str) -> tuple[str, ...]:
         if not 0 < len(name) <= NAME_LENGTH_MAX or not name.isprintable():
             raise RepairRequestError(f"invalid {label} name: expected 1 to {NAME_LENGTH_MAX} printable characters")
     return tuple(dict.fromkeys(names))
-
-
-def encode_report(message: MessageT, report: object) -> MessageT:
-    """Copy the fields of ``report`` into ``message`` by name, skipping None values, and return ``message``."""
-    return fill_message(message, report, _ENUM_NUMBERS)

@@ -21,12 +21,13 @@ import grpc.aio
 from antientropy.config import RepairConfig
 from antientropy.core.arguments import check_type
 from antientropy.errors import ConfigError, RepairRequestError, ServiceStoppedError
-from antientropy.limits import HISTORY_REPAIRS_MAX
-from antientropy.repair.descriptions import describe_replica
-from antientropy.repair.history import fetch_peer_histories, summarize_ranges
+from antientropy.limits import HISTORY_REPAIRS_MAX, REPAIR_SECONDS_MAX
+from antientropy.repair.coordinator.parts import select_part
+from antientropy.repair.descriptions import describe_replica, summarize
+from antientropy.repair.history import fetch_peer_histories
 from antientropy.repair.local import LocalNode
 from antientropy.repair.maintenance import Maintenance
-from antientropy.repair.membership import Membership
+from antientropy.repair.membership import Membership, list_primaries
 from antientropy.repair.metrics import TEXTS, RepairMetrics
 from antientropy.repair.models import (
     RangeSummary,
@@ -41,15 +42,16 @@ from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.placement import Placement, PlacementFunction
 from antientropy.repair.rpc import memory
 from antientropy.repair.rpc.throttle import Throttle
-from antientropy.repair.rpc.transport import GrpcPeerTransport, PeerTransport, register
+from antientropy.repair.rpc.transport import ADMIN_SERVICE, GrpcPeerTransport, PeerTransport, register
 from antientropy.repair.running import RunningRepairs, finish_repair
 from antientropy.replicas.application import ApplicationStore, StoreAdapter
 from antientropy.replicas.indexed import BaseReplica, Replica, in_thread
 from antientropy.replicas.scanned import ScannedReplica
 from antientropy.service.admin import RepairAdmin
 from antientropy.service.checks import check_local_port, check_stores, find_contradictions, services_by_gossiper
-from antientropy.service.nodes import GossipNodes, UnmonitoredNodes
+from antientropy.service.nodes import PLACEMENT_KEY, GossipNodes, UnmonitoredNodes
 from antientropy.stores.base import RowStore
+from antientropy.v1.admin_pb2 import RepairPart
 from gossiper import AsyncGossiper, Gossiper, LifecycleError
 from peerkit.rpc import channels
 from peerkit.rpc.admission import require_ready, require_tls
@@ -80,7 +82,8 @@ class RepairService:
             way. With neither argument, call :meth:`register`.
         transport: A replacement for the gRPC transport, for tests.
         random: The source of randomness, for tests. A gossiper reseeds it at each start.
-        clock: A function that returns the current time in seconds since the epoch.
+        clock: A function that returns the current time in seconds since the epoch. By default, it is the gossiper's
+            clock, which is virtual in a ``MemoryCluster``.
         get_credentials: A function that returns the credentials. By default, they are loaded from ``config``.
 
     Attributes:
@@ -114,7 +117,7 @@ class RepairService:
         listen: str | None = None,
         transport: PeerTransport | None = None,
         random: Random | None = None,
-        clock: Callable[[], float] = time.time,
+        clock: Callable[[], float] | None = None,
         get_credentials: Callable[[], Tls | None] | None = None,
     ) -> None:
         config = RepairConfig() if config is None else config
@@ -132,13 +135,16 @@ class RepairService:
             raise ConfigError(problems)
         if gossiper is not None and (transport or get_credentials):
             raise ConfigError(["the service uses the port of its gossiper, so omit transport and get_credentials"])
-        if placement is not None:
-            nodes = UnmonitoredNodes(cast("str", listen)) if gossiper is None else GossipNodes(gossiper)
-            membership = Placement(placement, nodes)
+        if placement is not None and gossiper is not None:
+            membership = Placement(placement, nodes := GossipNodes(gossiper), nodes.list_placed_members)
+            gossiper.add_metadata({PLACEMENT_KEY: "1"})
+        elif placement is not None:
+            membership = Placement(placement, UnmonitoredNodes(cast("str", listen)))
         self.config: Final = config
         self.membership: Final = cast("Membership", membership)
         self.random: Final = random or Random()  # noqa: S311 - used only for jitter and IDs
-        self.clock: Final = clock
+        self._member_clock: Callable[[], float] = time.time
+        self.clock: Final = clock or (lambda: self._member_clock())  # noqa: PLW0108 - each start replaces it
         self.metrics: Final = RepairMetrics()
         self.admin: Final = RepairAdmin(self)
         self.scheduler: Any = None
@@ -224,10 +230,12 @@ class RepairService:
 
     @asynccontextmanager
     async def _run_with_member(self, member: AsyncGossiper) -> AsyncIterator[None]:
+        self._member_clock = member.environment.wall_clock
         if (network := member.environment.memory_network) is not None:  # A simulation has no gRPC server.
             self.random.seed(f"{member.config.random_seed}/{member.endpoint}/{member.generation}")
             self._create_node(memory.MemoryPeerTransport(network, member.endpoint))
             memory.serve(network, member.endpoint, self.peer_service)
+            memory.serve(network, member.endpoint, memory.ServicerHandler(self.admin), ADMIN_SERVICE)
         elif not self._has_gossip_server:
             raise LifecycleError("repair needs a member with the gRPC transport or a MemoryTransport")
         await self._start_node()
@@ -369,21 +377,14 @@ class RepairService:
             StoreError: The watermarks of the store cannot be read.
         """
         self.node.get_replica(keyspace)
-        repaired_ranges, unreachable_peers = list(self.node.history.ranges(keyspace)), frozenset[str]()
-        if ask_peers:
-            peer_entries, unreachable_peers = await fetch_peer_histories(self.node.transport, self.membership, keyspace)
-            repaired_ranges += peer_entries
-        purge_watermarks = (await in_thread(self.node.executor, self.node.watermarks[keyspace].read)).purge_watermarks
-        return summarize_ranges(
-            keyspace, self.membership.ranges(keyspace), repaired_ranges, purge_watermarks, unreachable_peers
-        )
+        return await summarize(self.node, keyspace, self.membership.ranges(keyspace), ask_peers=ask_peers)
 
     # --- repairs ---
 
     async def repair(
         self, keyspace: str, options: RepairOptions | None = None, *, wait_seconds: float | None = None
     ) -> AsyncGenerator[RepairUpdate, None]:
-        """Synchronize this node's replica of a keyspace with its peers.
+        """Make the replicas of a keyspace equal in the whole cluster.
 
         A peer that is down or fails does not cause an exception, so check the state of the last update.
 
@@ -392,7 +393,7 @@ class RepairService:
 
         Args:
             keyspace: The name of the keyspace.
-            options: The ranges, peers and mode. If None, all local ranges are repaired with all of their replicas.
+            options: The ranges, peers and mode. If None, all ranges are repaired with all of their replicas.
             wait_seconds: How long to wait for each other repair of the same tokens, on this node or on a peer. The
                 default is a minute.
 
@@ -431,9 +432,10 @@ class RepairService:
         check_type("options", options := RepairOptions() if options is None else options, RepairOptions)
         self.check_started()
         ranges = self.membership.list_known_ranges(keyspace) if options.primary_only else ()
-        if len(ranges) == 1 and ranges[0].primary != self.membership.local_endpoint:
+        primaries = list_primaries(ranges, options.datacenters, self.membership)
+        if len(primaries) == 1 and primaries[0] != self.membership.local_endpoint:
             _, unreachable = await fetch_peer_histories(self.node.transport, self.membership, keyspace)
-            return replace(options, primary_only=ranges[0].primary not in unreachable)
+            return replace(options, primary_only=primaries[0] not in unreachable)
         return options
 
     def synchronize(
@@ -458,6 +460,24 @@ class RepairService:
         self.node.get_replica(keyspace)
         self.check_started()
         return self._running.follow(keyspace, ranges, options or RepairOptions(), wait_seconds)
+
+    def run_part(
+        self, keyspace: str, options: RepairOptions, part: RepairPart | None
+    ) -> AsyncGenerator[RepairUpdate, None]:
+        """Coordinate the requested ranges that this node holds, for a repair that another node has started.
+
+        Args:
+            keyspace: The name of the keyspace.
+            options: The options of the part.
+            part: What the other node has prepared. If None, this node runs all steps of a repair.
+
+        Returns:
+            The progress updates. The last one has a final state.
+        """
+        self.node.get_replica(keyspace)
+        self.check_started()
+        ranges = select_part(self.membership, keyspace, options, part or RepairPart())
+        return self._running.follow(keyspace, ranges, options, REPAIR_SECONDS_MAX, part)
 
     async def copy(self, keyspace: str, source_endpoint: str, partitions: Collection[int]) -> None:
         """Copy whole partitions from another replica in one stream. This is the fast way to fill an empty replica.
@@ -500,7 +520,7 @@ class RepairService:
 
         Args:
             keyspace: The name of the keyspace.
-            options: The ranges, peers and mode. If None, the ranges of this node are repaired with all replicas.
+            options: The ranges, peers and mode. If None, all ranges are repaired with all of their replicas.
 
         Returns:
             The outcome. Its ``state`` is ``RepairState.COMPLETED`` only if nothing failed, and its ``message`` names

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from gossiper import AsyncGossiper, Gossiper
+
+#: The gossip key of a member whose service has a placement.
+PLACEMENT_KEY: Final = "PLACEMENT"
 
 
 class GossipNodes:
@@ -26,6 +30,16 @@ class GossipNodes:
         """Return the data center of a member, or an empty string if it is unknown."""
         view = self._gossiper.member(endpoint)
         return "" if view is None else view.metadata.get("DC", "")
+
+    def list_placed_members(self) -> dict[str, bool]:
+        """Return the live members that may have a placement, each with whether it has announced one."""
+        return {
+            view.endpoint: PLACEMENT_KEY in view.metadata
+            for view in self._gossiper.members(alive=True)
+            # 0.4.0 announces no placement. A member with a Replicator cannot have one.
+            if PLACEMENT_KEY in view.metadata
+            or (view.get("RELEASE_VERSION") == "0.4.0" and not any(key.startswith("REPLICA_") for key in view.metadata))
+        }
 
 
 @dataclass(frozen=True)

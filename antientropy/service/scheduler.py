@@ -1,21 +1,27 @@
-"""The scheduler that periodically repairs a node's primary ranges, using :mod:`antientropy.core.repair_schedule`."""
+"""The scheduler that repairs each range once per period, using :mod:`antientropy.core.repair_schedule`."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from antientropy.core.arguments import check_type
 from antientropy.core.repair_schedule import RangeState, RepairSchedule, SchedulerSettings
-from antientropy.core.tokens import TokenRange, subtract
+from antientropy.core.tokens import merge_ranges
 from antientropy.errors import AntiEntropyError
+from antientropy.repair.descriptions import summarize
+from antientropy.repair.history import recall
+from antientropy.repair.membership import ReplicatedRange, select_ranges
 from antientropy.repair.models import RangeSummary, RepairOptions, RepairState, ScheduledRange, ScheduleStatus
 from antientropy.repair.running import finish_repair
 from antientropy.service.checks import check_service
+from antientropy.v1.repair_pb2 import RecallRequest
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
 
@@ -32,7 +38,7 @@ SCHEDULED_REPAIR_SECONDS_MAX: Final = 3 * 3600.0
 
 
 class RepairScheduler:
-    """Repairs each primary range of this node once per period.
+    """Repairs each primary range of this node once per period, or under a placement the whole ring.
 
     Start and stop the scheduler on the event loop of the service. Start it after the service. It stops with the
     service, and starts again if the gossiper of the service does.
@@ -42,7 +48,8 @@ class RepairScheduler:
     of its replicas is down, because its repair could not complete. :meth:`status` reports such ranges. A range
     whose only replica is this node is repaired too, because its tombstones can be purged only after a repair.
 
-    Under a placement, the scheduler also hands off the rows that this node does not own, once per period.
+    Under a placement, each repair scans every node, so the schedulers start one repair per period between them. Of the
+    reachable nodes whose scheduler is running, the one with the lowest endpoint starts it.
 
     Args:
         service: The service that runs the repairs.
@@ -71,15 +78,21 @@ class RepairScheduler:
         self._membership = service.membership
         self._metrics = service.metrics
         self._clock = service.clock
-        self._schedule = RepairSchedule(self._settings, self._clock())
+        self._schedules = self._create_schedules(0.5)
         self._task: asyncio.Task[None] | None = None
         self._active_ranges: list[RangeState] = []
         self._repair_id = ""
         self._is_paused = False
         self._wakeup_event = asyncio.Event()
         self._unregister_gauges: Callable[[], None] = lambda: None
-        self._handoff_due_at = 0.0
+        self._handoff_times: dict[str, float] = {}
         service.scheduler = self
+
+    def _create_schedules(self, phase: float) -> dict[str, RepairSchedule]:
+        return {name: RepairSchedule(self._settings, self._clock(), phase) for name in self._service.keyspaces}
+
+    def _list_ranges(self) -> list[tuple[RepairSchedule, RangeState]]:
+        return [(schedule, state) for schedule in self._schedules.values() for state in schedule.ranges]
 
     @property
     def is_running(self) -> bool:
@@ -95,7 +108,7 @@ class RepairScheduler:
         """Start scheduling repairs. This does nothing if the scheduler is already running or is disabled."""
         if self._task is not None or not self._settings.enabled:
             return
-        self._schedule = RepairSchedule(self._settings, self._clock(), self._service.random.random())
+        self._schedules = self._create_schedules(self._service.random.random())
         self._wakeup_event = asyncio.Event()  # A gossiper that is started again has another event loop.
         self._unregister_gauges = self._metrics.add_source(self._collect_gauges)
         self._task = asyncio.create_task(self._run(), name="antientropy scheduler")
@@ -107,10 +120,12 @@ class RepairScheduler:
             self._unregister_gauges()
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
+            self._service.node.scheduled_keyspaces.clear()
 
     def pause(self) -> None:
         """Suspend scheduling until :meth:`resume` is called or the node restarts. A running repair continues."""
         self._is_paused = True
+        self._service.node.scheduled_keyspaces.clear()
 
     def resume(self) -> None:
         """Resume after :meth:`pause`, and start any repairs that are due."""
@@ -123,7 +138,7 @@ class RepairScheduler:
             return
         try:
             async with asyncio.timeout(REFRESH_TIMEOUT_SECONDS):
-                await self._update_schedule()
+                await self.update()
         except Exception as error:  # noqa: BLE001 - the main loop hits the same error and reports it
             logger.debug("failed to refresh the repair schedule, so its last known status is reported: %r", error)
 
@@ -141,20 +156,20 @@ class RepairScheduler:
                 keyspace=state.keyspace,
                 token_range=state.token_range,
                 repaired_at=state.repaired_at,
-                due_at=self._schedule.due_at(state, utc_offset_seconds),
+                due_at=schedule.due_at(state, utc_offset_seconds),
                 repair_id=self._repair_id if (state.keyspace, state.token_range) in active_keys else "",
-                stalled=self._schedule.is_stalled(state, now),
+                stalled=schedule.is_stalled(state, now),
                 failures=state.failures,
                 last_error=state.last_error,
                 waits_for=state.dead_replicas,
             )
-            for state in self._schedule.ranges
+            for schedule, state in self._list_ranges()
         ]
         return ScheduleStatus(
             paused=self._is_paused,
             period_seconds=self._settings.period_seconds,
             windows=self._settings.windows,
-            in_window=self._schedule.is_in_window(now, utc_offset_seconds),
+            in_window=RepairSchedule(self._settings, now).is_in_window(now, utc_offset_seconds),
             ranges=tuple(sorted(ranges, key=lambda entry: (entry.due_at, entry.keyspace, entry.token_range))),
             stopped=not self.is_running,
         )
@@ -173,13 +188,14 @@ class RepairScheduler:
         """
         now = self._clock()
         utc_offset_seconds = _get_local_utc_offset(now)
-        states = {(entry.keyspace, entry.token_range): entry for entry in self._schedule.ranges}
+        states = {(entry.keyspace, entry.token_range): entry for _, entry in self._list_ranges()}
         annotated_summaries = []
         for summary in summaries:
             primary_range = states.get((summary.keyspace, summary.token_range))
             if primary_range is not None:
-                due_at = self._schedule.due_at(primary_range, utc_offset_seconds) if self.is_active else None
-                is_stalled = self._schedule.is_stalled(primary_range, now)
+                schedule = self._schedules[summary.keyspace]
+                due_at = schedule.due_at(primary_range, utc_offset_seconds) if self.is_active else None
+                is_stalled = schedule.is_stalled(primary_range, now)
                 annotated_summaries.append(replace(summary, due_at=due_at, stalled=is_stalled))
                 continue
             age_seconds = 0.0 if summary.repaired_at is None else now - summary.repaired_at
@@ -188,79 +204,103 @@ class RepairScheduler:
             )
         return annotated_summaries
 
+    async def update(self) -> list[RangeSummary]:
+        """Fetch the histories of all replicas, and update the schedule.
+
+        Returns:
+            The summaries of the ranges that were fetched.
+        """
+        return [summary for keyspace in self._schedules for summary in await self._update(keyspace)]
+
     # --- main loop ---
 
     async def _run(self) -> None:
         while True:
             self._wakeup_event.clear()
-            try:
-                await self._update_schedule()
-                while not self._is_paused:
-                    now = self._clock()
-                    due_ranges = self._schedule.get_due_ranges(now, _get_local_utc_offset(now))
-                    if not due_ranges:
-                        break
-                    await self._repair(due_ranges)
-                await self._hand_off()
-            except AntiEntropyError as error:
-                logger.warning("failed to update the repair schedule: %s", error)
-            except Exception:  # A bug must not stop scheduled repairs for good.
-                logger.exception("unexpected error in the repair scheduler; retrying at the next check")
+            for keyspace in self._schedules:
+                try:
+                    await self._check(keyspace)
+                except AntiEntropyError as error:
+                    logger.warning("failed to update the repair schedule: %s", error)
+                except Exception:  # A bug must not stop scheduled repairs for good.
+                    logger.exception("unexpected error in the repair scheduler; retrying at the next check")
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._schedule.check_interval_seconds):
+                async with asyncio.timeout(RepairSchedule(self._settings, 0).check_interval_seconds):
                     await self._wakeup_event.wait()
 
-    async def _hand_off(self) -> None:
-        """Once per period, repair the partitions in which this node has stray rows. It may own no range at all."""
-        now = self._clock()
-        may_start = not self._is_paused and self._schedule.is_in_window(now, _get_local_utc_offset(now))
-        if not (self._membership.allows_stray_rows and may_start and now >= self._handoff_due_at):
+    async def _check(self, keyspace: str) -> None:
+        """Start the repair of a keyspace if one is due."""
+        await self._update(keyspace)
+        schedule, now = self._schedules[keyspace], self._clock()
+        if self._is_paused or not schedule.is_in_window(now, utc_offset := _get_local_utc_offset(now)):
             return
-        self._handoff_due_at = now + self._settings.period_seconds
-        for keyspace in self._service.keyspaces:
-            foreign = subtract(TokenRange.full(), [part.token_range for part in self._membership.ranges(keyspace)])
-            if not foreign:
-                continue
-            # This node is the primary of none of these tokens, so only those with stray rows are selected.
-            options = RepairOptions(token_ranges=tuple(foreign), primary_only=True)
-            result = await finish_repair(self._service.repair(keyspace, options))
-            if result.state is not RepairState.COMPLETED:
-                logger.warning("scheduled handoff of keyspace %s did not complete: %s", keyspace, result.message)
+        if due_ranges := schedule.get_due_ranges(now, utc_offset):
+            if self._membership.allows_stray_rows:  # The scans cost the same, and all ranges then stay due together.
+                due_ranges = [state for state in schedule.ranges if not state.dead_replicas]
+            await self._repair(due_ranges)
+        elif self._membership.allows_stray_rows and keyspace not in self._service.node.scheduled_keyspaces:
+            await self._hand_off(keyspace, now)
 
-    async def _update_schedule(self) -> list[RangeSummary]:
-        """Fetch the histories of all replicas, update the schedule, and return the summaries of the local ranges."""
-        local_endpoint = self._membership.local_endpoint
-        states, all_summaries = [], []
-        for keyspace in self._service.keyspaces:
-            summaries = await self._service.summarize(keyspace, ask_peers=True)
-            all_summaries += summaries
-            repair_times = {summary.token_range: summary.repaired_at for summary in summaries}
-            states += [
-                RangeState(
-                    keyspace,
-                    local_range.token_range,
-                    frozenset(local_range.replicas),
-                    repair_times.get(local_range.token_range),
-                    dead_replicas=tuple(
-                        peer
-                        for peer in local_range.replicas
-                        if peer != local_endpoint and not self._membership.is_alive(peer)
-                    ),
-                )
-                for local_range in self._membership.ranges(keyspace)
-                if local_range.primary == local_endpoint
-            ]
-        self._schedule.observe(states, self._clock())
-        return all_summaries
+    async def _hand_off(self, keyspace: str, now: float) -> None:
+        """Once per period, hand off the rows of a node that is known neither from the placement nor by gossip."""
+        if now - self._handoff_times.get(keyspace, -math.inf) < self._settings.period_seconds:
+            return
+        self._handoff_times[keyspace] = now
+        # This node is the primary of no token, so only those with stray rows are selected.
+        result = await finish_repair(self._service.repair(keyspace, RepairOptions(primary_only=True)))
+        if result.state is not RepairState.COMPLETED:
+            logger.warning("scheduled handoff of keyspace %s did not complete: %s", keyspace, result.message)
+
+    async def _list_ring(self, keyspace: str) -> Sequence[ReplicatedRange]:
+        """Return all ranges of a placement if this node starts their repairs, and otherwise none."""
+        node, local_endpoint = self._service.node, self._membership.local_endpoint
+        node.scheduled_keyspaces.discard(keyspace)  # If the placement raises an error, the next node takes over.
+        ring = self._membership.list_known_ranges(keyspace)
+        nodes = {endpoint for endpoint, is_placed in self._membership.list_members().items() if is_placed}
+        nodes.update(*(part.replicas for part in ring))
+        if local_endpoint not in nodes:
+            return ()
+        if self.is_active:
+            node.scheduled_keyspaces.add(keyspace)
+        request = RecallRequest(keyspace=keyspace, omits_ranges=True)
+        for endpoint in filter(self._membership.is_alive, sorted(other for other in nodes if other < local_endpoint)):
+            if (response := await recall(node.transport, endpoint, request)) is not None and response.is_scheduling:
+                return ()
+        return ring
+
+    async def _update(self, keyspace: str) -> list[RangeSummary]:
+        membership, local_endpoint = self._membership, self._membership.local_endpoint
+        is_placed = membership.allows_stray_rows
+        ranges = await self._list_ring(keyspace) if is_placed else membership.ranges(keyspace)
+        summaries = await summarize(self._service.node, keyspace, ranges, ask_peers=True)
+        is_down = cache(lambda peer: peer != local_endpoint and not membership.is_alive(peer))
+        states = [
+            RangeState(
+                keyspace,
+                part.token_range,
+                frozenset(part.replicas),
+                summary.repaired_at,
+                dead_replicas=tuple(filter(is_down, part.replicas)),
+            )
+            for part, summary in zip(ranges, summaries, strict=True)
+            if is_placed or part.primary == local_endpoint
+        ]
+        self._schedules[keyspace].observe(states, self._clock())
+        return summaries
 
     async def _repair(self, due_ranges: list[RangeState]) -> None:
         """Repair the due ranges together, so that adjacent ranges with the same replicas share one round trip."""
         self._active_ranges, started_at, outcome = due_ranges, self._clock(), "failed"
-        options = RepairOptions(token_ranges=tuple(sorted(state.token_range for state in due_ranges)))
+        keyspace, options = (
+            due_ranges[0].keyspace,
+            RepairOptions(token_ranges=merge_ranges(state.token_range for state in due_ranges)),
+        )
         reason = "the repair ended without a result"
         try:
             async with asyncio.timeout(SCHEDULED_REPAIR_SECONDS_MAX):
-                async with aclosing(self._service.repair(due_ranges[0].keyspace, options)) as updates:
+                ring = self._membership.list_known_ranges(keyspace) if self._membership.allows_stray_rows else None
+                ranges = select_ranges(keyspace, options, self._membership, ring)
+                async with aclosing(self._service.synchronize(keyspace, ranges, options)) as updates:
                     async for update in updates:
                         self._repair_id = update.repair_id
                         reason = update.message or reason
@@ -273,22 +313,23 @@ class RepairScheduler:
             self._active_ranges, self._repair_id = [], ""
         self._metrics.increment("antientropy_scheduled_repairs_total", outcome=outcome)
         if outcome != RepairState.COMPLETED.value:
-            logger.warning("scheduled repair of keyspace %s did not complete: %s", due_ranges[0].keyspace, reason)
-        await self._update_schedule()
+            logger.warning("scheduled repair of keyspace %s did not complete: %s", keyspace, reason)
+        await self._update(keyspace)
         # Even after a failure, the ranges that were repaired are now in the history. Only the others have failed.
         attempted_ranges = {state.token_range for state in due_ranges}
-        for state in self._schedule.ranges:
+        for state in (schedule := self._schedules[keyspace]).ranges:
             was_repaired = state.repaired_at is not None and state.repaired_at >= started_at
-            if state.keyspace == due_ranges[0].keyspace and state.token_range in attempted_ranges and not was_repaired:
-                self._schedule.record_failure(state, self._clock(), reason)
+            if state.token_range in attempted_ranges and not was_repaired:
+                schedule.record_failure(state, self._clock(), reason)
 
     # --- metrics ---
 
     def _collect_gauges(self) -> Iterable[Sample]:
         now = self._clock()
-        for keyspace in sorted({state.keyspace for state in self._schedule.ranges}):
-            ranges = [state for state in self._schedule.ranges if state.keyspace == keyspace]
-            stalled_count = sum(self._schedule.is_stalled(state, now) for state in ranges)
+        for keyspace, schedule in sorted(self._schedules.items()):
+            if not (ranges := schedule.ranges):
+                continue
+            stalled_count = sum(schedule.is_stalled(state, now) for state in ranges)
             labels = (("keyspace", keyspace),)
             yield Sample("antientropy_ranges", len(ranges), labels)
             yield Sample("antientropy_ranges_stalled", stalled_count, labels)

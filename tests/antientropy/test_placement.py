@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
-from functools import cache
+from collections.abc import Callable
 from typing import Any
 
 import pytest
+from placed_dicts import ENDPOINTS, KEYS, PARTITIONS, Node, Rows, are_placed, fail, in_cluster, place, set_ring, start
 
 from antientropy import (
     ApplicationStore,
@@ -20,109 +18,11 @@ from antientropy import (
     RepairScheduler,
     RepairService,
     RepairState,
-    RepairUpdate,
     SchedulerSettings,
     TokenRange,
 )
 from gossiper import AsyncGossiper
-from gossiper.testing import MemoryCluster, run
-
-KEYS = [f"key{number}" for number in range(40)]
-PARTITIONS = sorted(set(map(ApplicationStore.partition_of, KEYS)))
-Rows = list[tuple[str, int, str]]
-#: The endpoint of each node, by its letter.
-ENDPOINTS = {name: f"127.0.0.{number}:7000" for number, name in enumerate("abcdef", start=1)}
-
-
-@cache
-def place(ring: str, copies: int, partition: int) -> list[str]:
-    """Give each node one arc of the partitions, and the following nodes a copy."""
-    first = partition * len(ring) // 256
-    return [ENDPOINTS[ring[(first + step) % len(ring)]] for step in range(min(copies, len(ring)))]
-
-
-@dataclass
-class Node:
-    """A dict with its own view of the ring. A hook runs before the function of the same name."""
-
-    ring: str
-    copies: int
-    rows: dict[str, tuple[int, str]] = field(default_factory=dict)
-    hooks: dict[str, Callable[[Rows], Any]] = field(default_factory=dict)
-    dropped: Rows = field(default_factory=list)
-    scan_count: int = 0
-    member: AsyncGossiper = field(init=False)
-    service: RepairService = field(init=False)
-
-    def owners(self, partition: int) -> list[str]:
-        return place(self.ring, self.copies, partition)
-
-    def owns(self, key: str) -> bool:
-        return self.member.endpoint in self.owners(ApplicationStore.partition_of(key))
-
-    async def call_hook(self, name: str, rows: Rows) -> None:
-        if asyncio.iscoroutine(result := self.hooks.get(name, len)(rows)):
-            await result
-
-    async def scan(self) -> Rows:
-        self.scan_count += 1
-        await self.call_hook("scan", [])
-        return [(key, *row) for key, row in self.rows.items()]
-
-    async def merge(self, rows: Rows) -> None:
-        await self.call_hook("merge", rows)
-        self.rows |= {key: (version, value) for key, version, value in rows if version > self.rows.get(key, (0,))[0]}
-
-    async def drop(self, rows: Rows) -> None:
-        await self.call_hook("drop", rows)
-        self.dropped += rows
-        for key, version, _ in rows:
-            if self.rows.get(key, (0,))[0] == version:
-                del self.rows[key]
-
-    def attach(self, member: AsyncGossiper) -> None:
-        store = ApplicationStore(self.scan, self.merge, drop=self.drop)
-        self.member = member
-        self.service = RepairService(
-            {"kv": store},
-            placement=lambda partition: self.owners(partition),  # noqa: PLW0108 - tests replace the method
-            gossiper=member,
-            clock=asyncio.get_running_loop().time,
-        )
-
-    async def repair(self, **options: Any) -> RepairUpdate:
-        return await self.service.run("kv", RepairOptions(**options))
-
-
-async def start(cluster: MemoryCluster, count: int, ring: str, copies: int = 2) -> list[Node]:
-    """Start nodes, and put every key on its owners."""
-    nodes = [Node(ring, copies) for _ in range(count)]
-    for node, endpoint in zip(nodes, ENDPOINTS.values(), strict=False):
-        await cluster.start_node(endpoint, setup=node.attach)
-        node.rows = {key: (1, "v") for key in KEYS if node.owns(key)}
-    await cluster.converged()
-    return nodes
-
-
-def set_ring(nodes: list[Node], ring: str) -> None:
-    for node in nodes:
-        node.ring = ring
-
-
-def in_cluster(scenario: Callable[[MemoryCluster], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with MemoryCluster() as cluster:
-            await scenario(cluster)
-
-    run(main(), limit_seconds=3600)
-
-
-def are_placed(nodes: list[Node]) -> bool:
-    return all(set(node.rows) == set(filter(node.owns, KEYS)) for node in nodes)
-
-
-def fail(*_: object) -> Any:
-    raise ConnectionError("outage")
+from gossiper.testing import MemoryCluster
 
 
 def test_ten_lost_rows_move_ten_rows_with_one_scan_per_node_and_a_check() -> None:
@@ -133,10 +33,9 @@ def test_ten_lost_rows_move_ten_rows_with_one_scan_per_node_and_a_check() -> Non
             del nodes[0].rows[key]
         result = await nodes[0].repair()
         assert (result.state, result.statistics.rows_moved) == (RepairState.COMPLETED, 10)
-        assert [node.scan_count for node in nodes] == [2, 1, 1, 0, 1, 1]
+        assert [node.scan_count for node in nodes] == [2, 1, 1, 1, 1, 1]
         assert are_placed(nodes)
-        assert result.selected_ratio == pytest.approx(0.5, abs=0.01)
-        assert "-pr" in result.notes[0]
+        assert (result.selected_ratio, result.notes, result.store_count) == (1, (), 6)
         assert sum((await nodes[0].service.describe("kv")).held_ratios.values()) == 3
 
 
@@ -171,7 +70,8 @@ def test_participant_sends_its_stray_rows_to_nodes_that_have_joined_together() -
         set_ring(nodes, "abc")  # The two new nodes own a third of the partitions alone.
         assert (await b.repair()).state is RepairState.COMPLETED
         assert set(b.rows) == set(filter(b.owns, KEYS))
-        assert (len(old.rows), old.dropped) == (len(KEYS), [])
+        assert are_placed(nodes)
+        assert len(old.rows) + len(old.dropped) == len(KEYS) > len(old.rows)
 
 
 @pytest.mark.parametrize("options", [{}, {"primary_only": True}])
@@ -224,7 +124,7 @@ def test_nothing_is_dropped_unless_every_owner_has_the_rows_and_agrees(disturb: 
 
 
 @pytest.mark.parametrize("function", ["scan", "merge"])
-def test_repair_is_partial_if_its_coordinator_gains_a_partition(function: str) -> None:
+def test_pull_is_partial_if_its_coordinator_gains_a_partition(function: str) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, _, _ = await start(cluster, 3, "abc")
@@ -235,7 +135,7 @@ def test_repair_is_partial_if_its_coordinator_gains_a_partition(function: str) -
             vars(a)["owners"] = lambda partition: place("a" if is_gained and partition == 128 else "abc", 2, partition)
 
         a.hooks[function] = change_owners  # A change in the scan is reverted before the repair ends.
-        result = await a.repair()
+        result = await a.repair(mode=RepairMode.PULL)
         assert result.state is RepairState.PARTIAL
         assert [fault.token_ranges for fault in result.faults] == [(TokenRange(128 << 56, (129 << 56) - 1),)]
 
@@ -314,7 +214,9 @@ def test_empty_node_that_the_placement_does_not_name_reports_its_endpoint() -> N
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, _ = await start(cluster, 2, "b")
-        start_update, *_, result = [update async for update in a.service.repair("kv")]
+        start_update, *_, result = [
+            update async for update in a.service.repair("kv", RepairOptions(mode=RepairMode.PULL))
+        ]
         assert (result.selected_ratio, a.member.endpoint in result.message) == (0, True)
         assert "stray rows" in start_update.message
 
@@ -384,11 +286,7 @@ def test_rows_are_no_longer_dropped_once_their_owner_is_down() -> None:
         assert len(a.rows) == len(KEYS) - len(a.dropped) > len(KEYS) / 2
 
 
-def list_counts(note: str) -> list[int]:
-    return list(map(int, re.findall(r"-?\d+", note)))
-
-
-def test_owner_that_fails_delays_only_its_own_partitions_and_the_note_counts_the_others() -> None:
+def test_owner_that_fails_delays_only_its_own_partitions_and_the_result_counts_the_others() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         nodes = a, b, c = await start(cluster, 3, "a", copies=1)
@@ -396,8 +294,8 @@ def test_owner_that_fails_delays_only_its_own_partitions_and_the_note_counts_the
         b.hooks["merge"] = fail
         result = await a.repair()
         assert (set(a.rows), set(c.rows)) == (set(filter(b.owns, KEYS)), set(filter(c.owns, KEYS)))
-        assert list_counts(result.notes[0]) == [len(PARTITIONS), len(result.handed_off), len(c.rows)]
-        assert list_counts((await a.repair()).notes[0]) == [len(PARTITIONS) - len(result.handed_off), 0]
+        assert (result.rows_dropped, result.stray_rows) == (len(c.rows), {ENDPOINTS["a"]: len(a.rows)})
+        assert set(result.handed_off) == set(map(ApplicationStore.partition_of, c.rows))
 
 
 @pytest.mark.parametrize("does_last_drop_fail", [False, True])

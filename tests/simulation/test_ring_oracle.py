@@ -11,8 +11,7 @@ import pytest
 
 from antientropy.core.repair import SessionStateMachine
 from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
-from antientropy.repair.models import SelectedRange
-from antientropy.repair.outcome import Outcome
+from antientropy.repair.outcome import Outcome, SyncedRange
 from antientropy.repair.placement import Placement
 from antientropy.replicas.application import StoreAdapter
 from antientropy.replicas.scanned_store import ScannedStore
@@ -33,12 +32,12 @@ def overlook_strays(client: BatchClient, peer: str, results: list[ValidatedRange
     record_response(client, peer, results, response)
 
 
-def trust_absent_owners(outcome: Outcome) -> list[SelectedRange]:
-    synced = [replace(part, peers=part.replicas) for part in outcome.synced]
+def trust_absent_owners(outcome: Outcome) -> list[SyncedRange]:
+    synced = [replace(part, nodes=part.nodes.union(part.replicas)) for part in outcome.synced]
     return list_settled(replace(outcome, synced=synced, failed_peers={}))
 
 
-def trust_failed_owners(outcome: Outcome) -> list[SelectedRange]:
+def trust_failed_owners(outcome: Outcome) -> list[SyncedRange]:
     return list_settled(replace(outcome, failed_peers={}))
 
 

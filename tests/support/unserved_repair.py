@@ -19,5 +19,5 @@ _unimplemented: Any = _abort_unimplemented
 class UnimplementedRepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
     """A servicer whose methods all fail with UNIMPLEMENTED."""
 
-    DescribeReplica = Repair = ListRepairs = ListHistory = CancelRepairs = _unimplemented
+    DescribePlacement = DescribeReplica = Repair = ListRepairs = ListHistory = CancelRepairs = _unimplemented
     SummarizeRepairs = GetThrottle = SetThrottle = GetSchedule = PauseSchedule = _unimplemented

@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
@@ -34,6 +34,7 @@ from antientropy.repair.models import (
     RepairState,
     SelectedRange,
 )
+from antientropy.repair.outcome import SyncedRange
 from antientropy.replicas.watermarks import compute_repair_version
 
 _Group = list[ValidatedRange]
@@ -65,19 +66,20 @@ class _LeaseWait:
 
 
 class Comparison:
-    """Makes the replicas of a repair's ranges equal, and records the result in its outcome. Call :meth:`run` once."""
+    """Makes the replicas of ``ranges`` equal, and records that in the repair's outcome. Call :meth:`run` once."""
 
-    def __init__(self, context: RepairContext) -> None:
+    def __init__(self, context: RepairContext, ranges: Sequence[SelectedRange]) -> None:
         self._context, self._progress, self._outcome = context, context.progress, context.outcome
+        self._ranges = ranges
         self._finished_count = self._unequal_count = 0
         """The progress, in ranges that differ. Equal ranges take no time, so they would make it jump at the start."""
         self._unconfirmed: list[ValidatedRange] = []
         """The repaired ranges that have yet to be confirmed."""
-        self._reviewed_count = 0
-        """The number of synced ranges that :meth:`confirm` has handled."""
+        self._synced: list[SelectedRange] = []
+        """The ranges that have been synced since then, each with the peers that have its rows."""
         self._repaired_version = compute_repair_version(context.node.config, self._progress.started_at)
         """The repaired watermark to record if this repair completes, or 0 if versions are not timestamps."""
-        self._batch_client = BatchClient(context, self._repaired_version)
+        self._batch_client = BatchClient(context, ranges, self._repaired_version)
 
     async def run(self) -> None:
         """Compare the ranges, and stream the rows that differ."""
@@ -85,6 +87,9 @@ class Comparison:
         await self._repair_unequal_ranges(unequal_ranges)
         if unequal_ranges and self._outcome.allows_stray_rows:
             await self._compare_roots()  # A peer may have learned of other owners during the sessions.
+            for selection in self._ranges:  # So may this node.
+                if reason := self._context.describe_change(selection):
+                    self._context.add_fault(selection, reason)
 
     async def _compare_roots(self) -> list[ValidatedRange]:
         """Compare the roots of all ranges, and record the peers that fail or object."""
@@ -99,7 +104,7 @@ class Comparison:
         """Compare the roots of all ranges, confirm those that are equal, and return the others."""
         context = self._context
         self._progress.set_state(RepairState.COMPARING)
-        unequal_ranges = []
+        unequal_ranges, equal_ranges = [], defaultdict[str, list[TokenRange]](list)
         for result in await self._compare_roots():
             if result.peers and not result.is_equal:
                 unequal_ranges.append(result)
@@ -107,14 +112,17 @@ class Comparison:
             self._outcome.participants.update(result.peers)
             self._outcome.copy.compared.update(result.peers)
             self._progress.add_pairs(compared=len(result.peers), equal=len(result.peers))
+            for endpoint in result.peers:
+                equal_ranges[endpoint].append(result.selection.token_range)
             if result.is_equal:
                 self._mark_repaired(result)
-        for endpoint in sorted(self._outcome.participants.difference(*(result.peers for result in unequal_ranges))):
+        for endpoint in sorted(set(equal_ranges).difference(*(result.peers for result in unequal_ranges))):
+            scope = context.name_ranges(equal_ranges[endpoint])
             self._progress.report_detail(
-                f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {context.keyspace}"
+                f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {scope}"
             )
         self._unequal_count = len(unequal_ranges)
-        self._progress.set_fraction_done(0.0)  # This publishes the new state and the counters.
+        self._progress.set_fraction_done()  # This publishes the new state and the counters.
         await self.confirm()
         return unequal_ranges
 
@@ -253,6 +261,8 @@ class Comparison:
             # A peer that has failed in one part of the tokens must not count as in sync because of the next part.
             if session.final_step.resume_at is None or session.failures:
                 return session
+            for result in group:  # The next session does not look at these tokens again.
+                self._record_conflicts(result.selection, session)
             tokens = TokenSet.of(*tokens.clip([TokenRange(session.final_step.resume_at, TOKEN_MAX)]))
 
     def _record_session_faults(self, selection: SelectedRange, session: SessionResult) -> None:
@@ -269,29 +279,31 @@ class Comparison:
     def _record_stale(self, error: StaleReplicaError) -> None:
         self._outcome.stale_replicas[str(error)] = error.stale_endpoint, error.purged_endpoint
 
+    def _record_conflicts(self, selection: SelectedRange, session: SessionResult) -> None:
+        """Record the conflicts that no replica reports, because one that only sends receives no conflicting row."""
+        context, remaining = self._context, session.final_step.within(selection.token_range).remaining
+        if remaining is None or not remaining.conflicting.any() or not context.replica.rejects_conflicts:
+            return
+        if context.options.mode is RepairMode.PULL:
+            context.add_fault(selection, f"{_CONFLICT_REASON}; repair without --pull to name all")
+        elif context.options.mode is RepairMode.REPAIR and selection.send_only:
+            context.add_fault(selection, f"{_CONFLICT_REASON}; write the right values with higher versions")
+
     def _record_result(self, result: ValidatedRange, session: SessionResult) -> None:
         selection, mode = result.selection, self._context.options.mode
         final_step = session.final_step.within(selection.token_range)
         self._progress.add_pairs(compared=len(session.peers), equal=len(set(session.peers) - result.differences.peers))
-        if final_step.remaining is not None and len(final_step.remaining.tokens):
-            if final_step.complete and not selection.send_only and mode is RepairMode.REPAIR:
-                self._progress.report_detail(
-                    f"Tokens {selection.token_range} were written to during this repair; "
-                    "normal replication will sync them"
-                )
-            # The replica that receives a conflicting row reports it, but one that only sends receives none.
-            if final_step.remaining.conflicting.any() and self._context.replica.rejects_conflicts:
-                if mode is RepairMode.PULL:
-                    self._context.add_fault(selection, f"{_CONFLICT_REASON}; repair without --pull to name all")
-                elif mode is RepairMode.REPAIR and selection.send_only:
-                    self._context.add_fault(
-                        selection, f"{_CONFLICT_REASON}; write the right values with higher versions"
-                    )
+        is_written = final_step.remaining is not None and len(final_step.remaining.tokens)
+        if is_written and final_step.complete and not selection.send_only and mode is RepairMode.REPAIR:
+            self._progress.report_detail(
+                f"Tokens {selection.token_range} were written to during this repair; normal replication will sync them"
+            )
+        self._record_conflicts(selection, session)
         result.peers = list(session.peers)
         result.purge_watermarks = versions_in_partitions(session.purge_watermarks, result.partitions)
         if final_step.complete and selection.send_only and not self._context.node.membership.allows_stray_rows:
             # A confirmation would permit purging tombstones that a send-only replica lacks, and it may yet stay.
-            self._outcome.synced.append(replace(selection, peers=tuple(sorted(result.peers))))
+            self._synced.append(replace(selection, peers=tuple(sorted(result.peers))))
         elif final_step.complete and (not self._repaired_version or final_step.is_settled(self._repaired_version)):
             self._mark_repaired(result)
 
@@ -299,8 +311,14 @@ class Comparison:
 
     def _mark_repaired(self, result: ValidatedRange) -> None:
         """Record a synced range, and queue it for confirmation if all of its replicas participated."""
-        self._outcome.synced.append(replace(result.selection, peers=tuple(sorted(result.peers))))
-        if result.includes_all_replicas and set(result.peers) == set(result.selection.peers):
+        selection, nodes = result.selection, frozenset({self._context.local_endpoint, *result.peers})
+        self._outcome.synced.append(
+            SyncedRange(selection.token_range, selection.replicas, nodes, result.differences.rows)
+        )
+        self._synced.append(replace(selection, peers=tuple(sorted(result.peers))))
+        if self._outcome.allows_stray_rows:  # The end of the whole repair records the range on all of its owners.
+            return
+        if result.includes_all_replicas and set(result.peers) == set(selection.peers):
             self._unconfirmed.append(result)
 
     async def confirm(self) -> None:
@@ -324,10 +342,10 @@ class Comparison:
                 differences=result.differences.rows,
             )
             context.node.history.add_range(context.keyspace, entry)
-        synced, self._reviewed_count = self._outcome.synced[self._reviewed_count :], len(self._outcome.synced)
+        synced, self._synced = self._synced, []
         if confirmed := [part for part in synced if not context.describe_change(part)]:
             self._outcome.confirmed += sorted(confirmed, key=lambda part: part.token_range)
-            self._progress.set_fraction_done(0.0)  # This publishes an update, whose reader may wait for the ranges.
+            self._progress.set_fraction_done()  # This publishes an update, whose reader may wait for the ranges.
 
 
 def _group_ranges(results: Sequence[ValidatedRange]) -> list[_Group]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager
-from typing import cast
+from typing import Any, cast
 
 import grpc
 from google.protobuf.message import DecodeError, Message
@@ -37,6 +37,25 @@ def serve(network: MemoryNetwork, endpoint: str, handler: UnaryHandler, service:
                         yield response.SerializeToString()
 
     network.serve(endpoint, service.name, handle_call, handle_stream)
+
+
+class ServicerHandler:
+    """Lets :func:`serve` call a generated gRPC servicer. It is also the context of each call."""
+
+    def __init__(self, servicer: Any) -> None:
+        self._servicer = servicer
+
+    async def unary(self, method: str, request: Message, caller: str) -> Any:  # noqa: ARG002 - it is only logged
+        """Return the servicer's response."""
+        return await getattr(self._servicer, method)(request, self)
+
+    def response_stream(self, method: str, request: Message, caller: str) -> Any:  # noqa: ARG002 - as above
+        """Return the servicer's responses."""
+        return getattr(self._servicer, method)(request, self)
+
+    async def abort(self, code: grpc.StatusCode, detail: str) -> None:
+        """End the call by raising ``CallError``."""
+        raise CallError(code, detail)
 
 
 class MemoryPeerTransport:

@@ -20,10 +20,12 @@ from typing import Any, Final, Protocol, cast, runtime_checkable
 
 import grpc
 import grpc.aio
+from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
 
 from antientropy.errors import AntiEntropyError
-from antientropy.v1 import repair_pb2 as pb
+from antientropy.v1 import admin_pb2, repair_pb2
 from peerkit.rpc.channels import Channels
 from peerkit.rpc.failures import Cause, classify_failure
 from peerkit.tasks import shield_quietly
@@ -60,29 +62,24 @@ class Service:
     name: str
     methods: Mapping[str, Method]
 
+    @classmethod
+    def from_descriptor(cls, descriptor: ServiceDescriptor) -> Service:
+        """Return the service that a ``.proto`` file defines."""
+        methods = {}
+        for method in descriptor.methods:
+            kind = MethodKind.RESPONSE_STREAM if method.server_streaming else MethodKind.UNARY
+            kind = MethodKind.REQUEST_STREAM if method.client_streaming else kind
+            methods[method.name] = Method(kind, GetMessageClass(method.input_type), GetMessageClass(method.output_type))
+        return cls(descriptor.full_name, methods)
+
     def get_path(self, method: str) -> str:
         """Return the gRPC path of a method."""
         return f"/{self.name}/{method}"
 
 
-REPAIR_SERVICE: Final = Service(
-    "antientropy.v1.RepairPeerService",
-    {
-        "Scan": Method(MethodKind.UNARY, pb.ScanRequest, pb.ScanResponse),
-        "Validate": Method(MethodKind.UNARY, pb.ValidateRequest, pb.ValidateResponse),
-        "Confirm": Method(MethodKind.UNARY, pb.ConfirmRequest, pb.ConfirmResponse),
-        "Compare": Method(MethodKind.UNARY, pb.CompareRequest, pb.CompareResponse),
-        "Locate": Method(MethodKind.RESPONSE_STREAM, pb.LocateRequest, pb.LocateResponse),
-        "Fetch": Method(MethodKind.RESPONSE_STREAM, pb.FetchRequest, pb.RowColumns),
-        "Push": Method(MethodKind.REQUEST_STREAM, pb.PushRequest, pb.PushResponse),
-        "Send": Method(MethodKind.RESPONSE_STREAM, pb.SendRequest, pb.SendResponse),
-        "Copy": Method(MethodKind.RESPONSE_STREAM, pb.CopyRequest, pb.CopyResponse),
-        "Measure": Method(MethodKind.UNARY, pb.MeasureRequest, pb.MeasureResponse),
-        "Recall": Method(MethodKind.UNARY, pb.RecallRequest, pb.RecallResponse),
-        "Heartbeat": Method(MethodKind.UNARY, pb.HeartbeatRequest, pb.HeartbeatResponse),
-        "Close": Method(MethodKind.UNARY, pb.CloseRequest, pb.CloseResponse),
-    },
-)
+REPAIR_SERVICE: Final = Service.from_descriptor(repair_pb2.DESCRIPTOR.services_by_name["RepairPeerService"])
+#: The service of operators, through which a node also has others coordinate the parts of its repair.
+ADMIN_SERVICE: Final = Service.from_descriptor(admin_pb2.DESCRIPTOR.services_by_name["RepairAdminService"])
 
 
 class CallError(AntiEntropyError):

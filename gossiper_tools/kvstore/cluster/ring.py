@@ -18,9 +18,11 @@ import numpy as np
 import xxhash
 from google.protobuf.message import DecodeError
 
+from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import PARTITION_RANGES, PARTITIONS, PartitionMask
-from antientropy.errors import PeerMessageError, StoreCorruptError, StoreFullError
+from antientropy.errors import PeerMessageError, RepairRequestError, StoreCorruptError, StoreFullError
 from antientropy.repair.membership import Membership, ReplicatedRange
+from antientropy.repair.models import RepairOptions, SelectedRange
 from antientropy.replicas.indexed import in_thread
 from antientropy.stores.base import RowStore
 from antientropy.stores.enforcement import CLOSED_PARTITIONS_KEY
@@ -67,6 +69,10 @@ _IS_WRITABLE: Final = np.array([state in WRITABLE_STATES for state in PartitionS
 def has_open_roster(view: EndpointView) -> bool:
     """Return True if ``view`` is of a sharded node that was allowed to start."""
     return view.get(DIGEST_KEY, NO_DIGEST) != NO_DIGEST
+
+
+_LOST_REASON: Final = "their partitions are lost, so all copies may lack rows; see 'nodetool help recreate'"
+_NEW_OWNER_REASON: Final = "a new owner has no copy of these tokens yet; run the repair again after the handoff"
 
 
 def _find_writable(member: Member) -> PartitionMask:
@@ -414,29 +420,47 @@ class Ring(Membership):
         """Return one range for each partition that this member holds, with all listed members as its replicas."""
         if self._ranges is None:
             held = self.member.find_partitions(*HOLDING_STATES) if self.host_id and not self.is_removed else ()
-            # Many partitions have the same owners and states, and every change of the roster leads here.
-            columns = (member.partitions for member in self.roster.members.values())
-            patterns = list(zip(self.roster.owners, *columns, strict=True))
-            examples = {patterns[partition]: partition for partition in held}
-            replicas = {pattern: self._find_replicas(partition) for pattern, partition in examples.items()}
-            # The holders of a lost partition may all lack rows, so a repair among them must not be confirmed.
-            lost = set(self.roster.find_lost_partitions())
-            self._ranges = [
-                ReplicatedRange(
-                    PARTITION_RANGES[partition], *replicas[patterns[partition]], is_complete=partition not in lost
-                )
-                for partition in held
-                if partition not in self._withdrawn
-            ]
+            held = [partition for partition in held if partition not in self._withdrawn]
+            self._ranges = [replace(part, gap="") if part.gap else part for part in self._build_ranges(held)]
         return self._ranges
 
-    def _find_replicas(self, partition: int) -> tuple[tuple[str, ...], str]:
-        """Return the endpoints of all replicas of ``partition``, and the endpoint of its primary."""
-        roster = self.roster
+    def list_known_ranges(self, keyspace: str) -> Sequence[ReplicatedRange]:  # noqa: ARG002 - as above
+        """Return one range for each partition of the cluster."""
+        return self._build_ranges(range(PARTITIONS)) if self.roster.created_at and not self.is_removed else ()
+
+    def select(self, keyspace: str, options: RepairOptions) -> list[SelectedRange]:
+        """Return the ranges and peers of a repair, or raise ``RepairRequestError``."""
+        is_local = options.primary_only or options.mode is RepairMode.PULL
+        if is_local and self.roster.find_lost_partitions():  # They would be reported as in sync.
+            raise RepairRequestError(
+                "some partitions are lost; run nodetool recreate, or repair without -pr and --pull"
+            )
+        return super().select(keyspace, options)
+
+    def _build_ranges(self, partitions: Sequence[int]) -> list[ReplicatedRange]:
+        # Many partitions have the same owners and states, and every change of the roster leads here.
+        lost = set(self.roster.find_lost_partitions())
+        columns = (member.partitions for member in self.roster.members.values())
+        patterns = list(zip(self.roster.owners, *columns, strict=True))
+        examples = {patterns[partition]: partition for partition in partitions}
+        replicas = {pattern: self._find_replicas(partition) for pattern, partition in examples.items()}
+        ranges = []
+        for partition in partitions:
+            # The holders of a lost partition may all lack rows, so a repair among them must not be confirmed.
+            (listed, holders, has_all_owners), is_lost = replicas[patterns[partition]], partition in lost
+            gap = _LOST_REASON if is_lost else "" if has_all_owners and holders else _NEW_OWNER_REASON
+            primary = holders[0] if holders else ""
+            listed = listed if holders else ()
+            ranges.append(ReplicatedRange(PARTITION_RANGES[partition], listed, primary, not is_lost, holders, gap))
+        return ranges
+
+    def _find_replicas(self, partition: int) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
+        """Return all replicas, the holders with the owners first, and whether every owner is a replica."""
+        roster, owners = self.roster, self.roster.owners[partition]
         listed, holders = roster.find_members(partition, LISTED_STATES), roster.find_members(partition, HOLDING_STATES)
-        primary = next((host_id for host_id in roster.owners[partition] if host_id in holders), holders[0])
+        ranking = dict.fromkeys(host_id for host_id in (*owners, *holders) if host_id in holders)
         replicas = tuple(sorted(roster.endpoints[host_id] for host_id in listed))
-        return replicas, roster.endpoints[primary]
+        return replicas, tuple(roster.endpoints[host_id] for host_id in ranking), set(owners) <= set(listed)
 
     def is_alive(self, endpoint: str) -> bool:
         """Return True if the member that the roster lists at ``endpoint`` is up."""

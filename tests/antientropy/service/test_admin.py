@@ -37,6 +37,7 @@ from antientropy.errors import (
     UnknownKeyspaceError,
 )
 from antientropy.repair.models import FlowPreview, RangeSummary, RepairState, RepairStatistics, ScheduledRange
+from antientropy.repair.rpc.reports import encode_report
 from antientropy.repair.rpc.throttle import Throttle
 from antientropy.service import admin
 from antientropy.v1 import admin_pb2 as pb
@@ -69,8 +70,8 @@ async def run_repair(stub: Any, request: pb.RepairRequest) -> list[pb.RepairUpda
 
 
 def test_every_mode_and_state_maps_to_a_protobuf_value() -> None:
-    modes = {admin.encode_report(pb.RepairInfo(), make_repair_info(mode=mode)).mode for mode in RepairMode}
-    states = {admin.encode_report(pb.RepairInfo(), make_repair_info(state=state)).state for state in RepairState}
+    modes = {encode_report(pb.RepairInfo(), make_repair_info(mode=mode)).mode for mode in RepairMode}
+    states = {encode_report(pb.RepairInfo(), make_repair_info(state=state)).state for state in RepairState}
     assert modes == set(pb.RepairMode.values()) - {pb.REPAIR_MODE_UNSPECIFIED}
     assert states == set(pb.RepairState.values()) - {pb.REPAIR_STATE_UNSPECIFIED}
 

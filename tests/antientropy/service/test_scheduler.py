@@ -91,19 +91,8 @@ def test_initial_delay_and_checks_fit_into_the_period(
 
 def test_ranges_become_due_together_late_in_their_period() -> None:
     schedule = make_schedule(period_seconds=100)
-    schedule.observe(
-        [
-            make_planned_range(LOW, 1_000.0),
-            make_planned_range(HIGH, 1_001.0),
-            make_planned_range(LOW, 990.0, keyspace="other"),
-        ],
-        1_010.0,
-    )
+    schedule.observe([make_planned_range(LOW, 1_000.0), make_planned_range(HIGH, 1_001.0)], 1_010.0)
     assert schedule.get_due_ranges(1_069.0) == []
-    assert [entry.keyspace for entry in schedule.get_due_ranges(1_082.0)] == ["other"], (
-        "the least recently repaired keyspace should be due first"
-    )
-    schedule.observe([make_planned_range(LOW, 1_000.0), make_planned_range(HIGH, 1_001.0)], 1_082.0)
     assert [entry.token_range for entry in schedule.get_due_ranges(1_082.0)] == [LOW, HIGH]
 
 

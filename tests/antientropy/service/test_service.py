@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import AsyncExitStack, nullcontext
 from typing import Any
 
 import pytest
@@ -65,9 +65,9 @@ async def test_nodetool_shows_the_ownership_and_the_share(capsys: pytest.Capture
     )
     async with member:
         assert "25.0%" in (await run_nodetool(capsys, "-h", member.endpoint, "status")).out
-        text = (await run_nodetool(capsys, "-h", member.endpoint, "repair")).out
-    assert "64 of 256" in text
-    assert "nodetool repair -st 0" in text
+        assert (await run_nodetool(capsys, "-h", member.endpoint, "repair")).status == 4
+        result = await run_nodetool(capsys, "-h", member.endpoint, "repair", "-pr")
+    assert (result.status, "64 of 256" in result.out) == (0, True)
 
 
 async def test_row_stores_hand_off_but_keep_their_rows(endpoints: tuple[str, str]) -> None:
@@ -115,6 +115,37 @@ async def test_node_that_reaches_itself_under_another_name_drops_nothing(endpoin
     other_name = endpoint.replace("127.0.0.1", "localhost")
     async with RepairService({"kv": store}, placement=lambda _: [other_name], listen=endpoint) as service:
         assert ((await service.run("kv")).state, dropped) == (RepairState.FAILED, [])
+
+
+@pytest.mark.parametrize("has_row_stores", [False, True])
+async def test_two_names_of_a_node_are_not_two_copies(endpoints: tuple[str, str], has_row_stores: bool) -> None:
+    a, b = endpoints
+    alias, merged, dropped = b.replace("127.0.0.1", "localhost"), list[Any](), list[Any]()
+    stores: list[Any] = [
+        ApplicationStore(lambda: [("city", 1, "Paris")], print, drop=dropped.extend),
+        ApplicationStore(merged.copy, merged.extend),
+    ]
+    if has_row_stores:
+        stores = [MemoryRowStore(), MemoryRowStore()]
+    async with (
+        RepairService({"kv": stores[0]}, placement=lambda _: [b, alias], listen=a) as first,
+        RepairService({"kv": stores[1]}, placement=lambda _: [b, alias], listen=b) as second,
+    ):
+        for result in await asyncio.gather(first.run("kv"), second.run("kv")):
+            assert result.state is not RepairState.COMPLETED
+            assert (list(result.skipped), b in result.skipped[alias], dropped) == ([alias], True, [])
+
+
+async def test_ring_without_gossip_is_repaired_from_a_node_that_owns_nothing(endpoints: tuple[str, str]) -> None:
+    with reserve_port() as port:
+        owners, stores = list(endpoints), [MemoryRowStore() for _ in range(3)]
+        stores[0].put(b"city", b"Paris", version_min=1)
+        async with AsyncExitStack() as stack:
+            for store, endpoint in zip(stores, [*owners, f"127.0.0.1:{port}"], strict=True):
+                service = RepairService({"kv": store}, placement=lambda _: owners, listen=endpoint)
+                await stack.enter_async_context(service)
+            result = await service.run("kv")
+    assert (result.state, [store.row_count for store in stores]) == (RepairState.COMPLETED, [1, 1, 0])
 
 
 async def test_swapped_endpoints_of_a_fixed_membership_do_not_complete(endpoints: tuple[str, str]) -> None:

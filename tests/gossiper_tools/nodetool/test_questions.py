@@ -15,7 +15,7 @@ from kv_nodes import InProcessNodes, create_client, wait_until
 from replicated_dicts import Store
 
 from antientropy import RepairMode, RepairOptions, Row, limits
-from antientropy.repair.history import RepairHistory
+from antientropy.repair.history import RepairHistory, fetch_peer_histories
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.kvstore import KvStoreNode
 from gossiper_tools.kvstore.cluster.admin import build_repair_overview
@@ -91,8 +91,10 @@ async def test_page_has_the_schedule_of_a_node_that_has_just_received_its_ranges
             callers.append(asyncio.current_task())
             return DEFAULT
 
-        with patch.object(service, "summarize", wraps=service.summarize, side_effect=record):
-            overview = await build_repair_overview(service, node.sharded.scheduler, ())
+        with patch(
+            "antientropy.repair.descriptions.fetch_peer_histories", wraps=fetch_peer_histories, side_effect=record
+        ):
+            overview = await build_repair_overview(service, node.sharded.scheduler)
         assert callers.count(asyncio.current_task()) == 1, "the histories are fetched once"
         assert any(entry["due_at"] for entry in overview["ranges"])
 
@@ -160,11 +162,12 @@ async def test_progress_follows_the_rows_and_a_second_repair_says_why_it_waits(n
     while not (update := await anext(first)).rows_to_move:
         pass
     assert (update.progress, update.statistics.rows_moved) == (0, 0)
-    second = asyncio.create_task(nodes.nodetool(a, "repair"))
+    second, running = asyncio.create_task(nodes.nodetool(a, "repair")), service._running
     preview = service.repair("kv", RepairOptions(mode=RepairMode.PREVIEW))
     assert update.repair_id in (await anext(preview)).message
     await preview.aclose()
-    await wait_until(a.sharded._repair_admin.list_cluster_repairs)
+    with patch.object(running, "follow", wraps=running.follow) as follow:
+        await wait_until(lambda: follow.called)
     service.throttle.set_limit(None)
     async for _update in first:
         pass
