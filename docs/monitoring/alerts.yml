@@ -87,6 +87,16 @@ groups:
         annotations:
           summary: "A store of the keyspace {{ $labels.keyspace }} has failed to copy the rows for 15 minutes"
           description: "Run nodetool status to find the store, and read its log. Keep the old stores running, because they may have the only copy of some rows."
+  - name: repair
+    rules:
+      - alert: StrayRowsStay
+        # The next hourly repair normally drops them.
+        expr: antientropy_stray_rows > 0
+        for: 90m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value }} rows of the keyspace {{ $labels.keyspace }} that it does not own"
+          description: "Run nodetool repair, which names the owner that does not take the rows. A store without drop keeps them."
   - name: sharding
     rules:
       - alert: QuorumIsLost

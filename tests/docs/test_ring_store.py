@@ -10,11 +10,13 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from random import Random
 
 import pytest
 from example_programs import EXAMPLES
 from pages import assert_output_matches, find_code_blocks, find_sessions
 
+from antientropy import ApplicationStore, token_of
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 pytestmark = pytest.mark.slow
@@ -59,10 +61,10 @@ class Node:
     def read_last_lines(self, count: int) -> str:
         return "\n".join(self.log.read_text().splitlines()[-count:])
 
-    def run_nodetool(self, command: str) -> str:
+    def run_nodetool(self, command: str, status: int = 0) -> str:
         arguments = [sys.executable, "-m", "gossiper_tools.nodetool", "-h", self.endpoint, *command.split()[1:]]
         result = subprocess.run(arguments, capture_output=True, text=True, timeout=60, check=False)
-        assert result.returncode == 0, result.stdout + result.stderr
+        assert result.returncode == status, result.stdout + result.stderr
         return result.stdout
 
 
@@ -103,10 +105,16 @@ def test_ring_keeps_three_copies_through_the_steps_of_the_guide(start: Start, ev
     assert count_copies() == 3 * KEY_COUNT
     status = run_as_documented("nodetool status")
 
-    fifth = start()
-    assert fifth.count() > 0
-    assert_output_matches(documented["python examples/ring_store.py"], fifth.read_last_lines(2))
+    kept = first.run_nodetool("nodetool getendpoints k1").split()[0]
+    for node in nodes:
+        if node.endpoint != kept:
+            node.send("lose k1")
+    assert count_copies() == 3 * KEY_COUNT - 2
     run_as_documented("nodetool repair")
+
+    fifth = start()
+    assert fifth.count() == 3 * KEY_COUNT - count_copies() > 0
+    assert_output_matches(documented["python examples/ring_store.py"], fifth.read_last_lines(2))
 
     fifth.send("leave")
     assert fifth.process.wait(60) == 0
@@ -135,6 +143,33 @@ def test_ring_keeps_three_copies_through_the_steps_of_the_guide(start: Start, ev
     )
     assert count_copies() == 3 * KEY_COUNT
     assert [third.query(f"get k{number}") for number in range(3)] == ["new", "None", "old"]
+
+
+def test_one_repair_leaves_each_row_of_six_nodes_on_exactly_its_owners(start: Start) -> None:
+    def list_owners(key: str) -> set[str]:
+        partition = ApplicationStore.partition_of(key)
+        return set(sorted((node.endpoint for node in nodes), key=lambda n: token_of(f"{n}/{partition}".encode()))[:3])
+
+    nodes = [start()]
+    nodes[0].count()
+    nodes += [start() for _ in range(5)]
+    for node in nodes:
+        node.count()
+        node.run_nodetool("nodetool status --wait-alive 6")
+    keys, random = [f"k{number}" for number in range(KEY_COUNT)], Random(1)
+    nodes[0].send(*(f"put {key} v" for key in keys))
+    nodes[0].count()
+    for key in keys:
+        losers = random.sample(sorted(list_owners(key)), random.randint(0, 2))
+        for node in nodes:
+            node.send(*[f"lose {key}"] * (node.endpoint in losers))
+    assert sum(node.count() for node in nodes) < 2.5 * KEY_COUNT
+
+    nodes[3].run_nodetool("nodetool repair --validate", status=3)
+    nodes[3].run_nodetool("nodetool repair")
+    for node in nodes:
+        assert set(node.query("keys").split()) == {key for key in keys if node.endpoint in list_owners(key)}
+    nodes[5].run_nodetool("nodetool repair --validate")
 
 
 def test_last_node_keeps_its_rows_and_stops_at_the_end_of_its_input(start: Start) -> None:

@@ -39,6 +39,7 @@ CASES = [
     ("StoreCannotBeFilled", "antientropy_replicator_copy_failing", "0x102 1x13 0x4", "0x104 1x15"),
     # A pod that waits five minutes for each restart.
     ("StoreCannotBeFilled", "antientropy_replicator_copy_failing", "0x100 1 0x17 1", "0 1 stale _x3 " * 21),
+    ("StrayRowsStay", "antientropy_stray_rows", "0x30 5x60 0x29", ONE),
     ("RepairIsLate", "antientropy_ranges_stalled", ZERO, ONE),
     ("DiskWritesFail", "kvstore_commit_failures_total", ONE, RISING),
 ]

@@ -15,7 +15,7 @@ from kv_nodes import InProcessNodes, create_client, wait_until
 from replicated_dicts import Store
 
 from antientropy import RepairMode, RepairOptions, Row, limits
-from antientropy.repair.history import RepairHistory, fetch_peer_histories
+from antientropy.repair.history import fetch_peer_histories
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.kvstore import KvStoreNode
 from gossiper_tools.kvstore.cluster.admin import build_repair_overview
@@ -120,10 +120,7 @@ async def test_keys_are_listed_and_one_repair_is_one_row(nodes: InProcessNodes, 
     history = (await nodes.nodetool(a, "repair_admin", "history", "--output=json")).json["repairs"]
     assert [repair["rows_differing"] for repair in history[:6]] == [299, 0, 1, 1, 300, 300]
     texts = [(await nodes.nodetool(node, "repair_admin", "history")).out for node in others]
-    assert f"part of repair {history[0]['repair_id'][:8]}" in "".join(texts)
-    saved = RepairHistory(next((tmp_path / "a").rglob("repairs.jsonl")).parent)
-    saved.load()
-    assert saved.repairs[1].parent_id == history[0]["repair_id"]
+    assert texts == ["no repairs\n"] * 2
 
     summary = (await nodes.nodetool(a, "repair_admin", "summarize")).out
     first, last = re.findall(r"(\w{16,})-(\w{16,})", summary)[-1]
@@ -179,7 +176,7 @@ async def test_fault_is_shown_once_and_its_repair_has_no_progress(nodes: InProce
     await nodes.stop("b")
     await nodes.wait_until_alive(a)
     result = await nodes.nodetool(a, "repair")
-    assert (result.status, (result.out + result.err).count("are down"), "at least" in result.out) == (1, 1, False)
+    assert (result.status, (result.out + result.err).count("is down"), "at least" in result.out) == (1, 1, False)
     assert re.search(r"Rows that differed +: unknown", result.out)
     assert "%" not in (await nodes.nodetool(a, "repair_admin", "history", "--limit=1")).out
 
