@@ -1,4 +1,4 @@
-"""The helpers for a gossiper that the replicator, the map and kvstore share. Repair does not use them."""
+"""The helpers for a gossiper that the service, the replicator, the map and kvstore share."""
 
 from __future__ import annotations
 

@@ -183,38 +183,17 @@ class RepairHistory:
 
 # --- the file format, whose keys must not change when a field is renamed or added ---
 
-#: The field of ``RepairInfo`` for each key. The file calls a repair a "session".
-_REPAIR_FIELDS: Final = {
-    "session_id": "repair_id",
-    "keyspace": "keyspace",
-    "state": "state",
-    "coordinator": "coordinator",
-    "replicas": "replicas",
-    "token_ranges": "token_ranges",
-    "started_at": "started_at",
-    "updated_at": "updated_at",
-    "ended_at": "ended_at",
-    "progress": "progress",
-    "statistics": "statistics",
-    "detail": "detail",
-    "mode": "mode",
-    "restricted": "restricted",
-}
-#: The field of ``RepairStatistics`` for each key.
-_STATISTICS_FIELDS: Final = {
-    "rows_differing": "rows_differing",
-    "rows_moved": "rows_moved",
-    "rows_optimal": "rows_optimal",
-    "rows_conflicting": "rows_conflicting",
-    "find_bytes": "find_bytes",
-    "move_bytes": "move_bytes",
-    "round_trips": "round_trips",
-    "requests": "requests",
-    "pairs_compared": "pairs_compared",
-    "pairs_equal": "pairs_equal",
-    "strategies": "strategies",
-    "elapsed_seconds": "elapsed_seconds",
-}
+_REPAIR_KEYS: Final = (
+    *("keyspace", "state", "coordinator", "replicas", "token_ranges", "started_at", "updated_at", "ended_at"),
+    *("progress", "statistics", "detail", "mode", "restricted"),
+)
+_STATISTICS_KEYS: Final = (
+    *("rows_differing", "rows_moved", "rows_optimal", "rows_conflicting", "find_bytes", "move_bytes", "round_trips"),
+    *("requests", "pairs_compared", "pairs_equal", "strategies", "elapsed_seconds"),
+)
+#: The field for each key. The file calls a repair a "session". Map a field that is renamed in the same way.
+_REPAIR_FIELDS: Final = {"session_id": "repair_id"} | {key: key for key in _REPAIR_KEYS}
+_STATISTICS_FIELDS: Final = {key: key for key in _STATISTICS_KEYS}
 
 
 def _format_line(entry: dict[str, Any]) -> str:

@@ -169,13 +169,7 @@ class RepairService:
         return tuple(self._stores)
 
     def add_keyspace(self, keyspace: str, store: ApplicationStore, *, needs_all_rows: bool) -> None:
-        """Serve another keyspace from the next start of the gossiper.
-
-        Args:
-            keyspace: The name of the keyspace.
-            store: Its store.
-            needs_all_rows: Whether a repair completes only if the store has kept every row that it has merged.
-        """
+        """Serve another keyspace from the next start of the gossiper. ``ScannedReplica`` explains the flag."""
         self._stores[keyspace] = store, needs_all_rows
 
     @property
@@ -308,16 +302,11 @@ class RepairService:
         await self.stop()
 
     def check_started(self) -> None:
-        """Check that a repair can start.
-
-        Raises:
-            ServiceStoppedError: The service is not running.
-            RepairRequestError: Its gossiper has not joined, so a repair would complete as the only replica.
-        """
+        """Raise ``RepairError`` unless the service is running and its gossiper has joined."""
         if not self._is_started:
             advice = "" if self._gossiper is None else "; start its gossiper"
             raise ServiceStoppedError(f"the repair service is not running{advice}")
-        if self._gossiper is not None and not self._gossiper.has_joined:
+        if self._gossiper is not None and not self._gossiper.has_joined:  # It would complete as the only replica.
             raise RepairRequestError(f"cannot repair, because {self._gossiper.not_ready_reason()}")
 
     # --- status ---
@@ -402,8 +391,7 @@ class RepairService:
 
         Raises:
             UnknownKeyspaceError: The service has no store for this keyspace.
-            RepairRequestError: The options are invalid, for example because this node holds none of the ranges that
-                they name, or they name a peer that is not a replica.
+            RepairRequestError: The options are invalid, for example because they name a peer that is not a replica.
             PlacementError: The placement of this node has raised an exception, or has returned something invalid.
             RepairRunningError: An overlapping repair on this node did not finish in time.
             ServiceStoppedError: The service has not been started, or was stopped during the repair.
@@ -416,24 +404,14 @@ class RepairService:
                 yield update
 
     async def resolve_options(self, keyspace: str, options: RepairOptions | None) -> RepairOptions:
-        """Check ``options``, and return them without ``primary_only`` if the primary of all tokens does not reply.
-
-        Every other node would otherwise compare nothing, and report success. All of them take over, because the next
-        one alone may not have noticed the crash yet.
-
-        Args:
-            keyspace: The name of the keyspace.
-            options: The options of a repair.
-
-        Returns:
-            The options to use.
-        """
+        """Check ``options``, and return them without ``primary_only`` if the primary of all tokens does not reply."""
         self.node.get_replica(keyspace)
         check_type("options", options := RepairOptions() if options is None else options, RepairOptions)
         self.check_started()
         ranges = self.membership.list_known_ranges(keyspace) if options.primary_only else ()
         primaries = list_primaries(ranges, options.datacenters, self.membership)
         if len(primaries) == 1 and primaries[0] != self.membership.local_endpoint:
+            # Every other node would compare nothing. All take over, because the next may not have noticed the crash.
             _, unreachable = await fetch_peer_histories(self.node.transport, self.membership, keyspace)
             return replace(options, primary_only=primaries[0] not in unreachable)
         return options
@@ -446,17 +424,7 @@ class RepairService:
         *,
         wait_seconds: float | None = None,
     ) -> AsyncGenerator[RepairUpdate, None]:
-        """Repair each range with its own selection of peers. In all other respects, this is like :meth:`repair`.
-
-        Args:
-            keyspace: The name of the keyspace.
-            ranges: Ascending, disjoint ranges.
-            options: The mode and the other options that select nothing.
-            wait_seconds: As for :meth:`repair`.
-
-        Returns:
-            The progress updates. The last one has a final state.
-        """
+        """Repair ascending, disjoint ranges, each with its own peers. In all other respects, this is :meth:`repair`."""
         self.node.get_replica(keyspace)
         self.check_started()
         return self._running.follow(keyspace, ranges, options or RepairOptions(), wait_seconds)
@@ -464,16 +432,7 @@ class RepairService:
     def run_part(
         self, keyspace: str, options: RepairOptions, part: RepairPart | None
     ) -> AsyncGenerator[RepairUpdate, None]:
-        """Coordinate the requested ranges that this node holds, for a repair that another node has started.
-
-        Args:
-            keyspace: The name of the keyspace.
-            options: The options of the part.
-            part: What the other node has prepared. If None, this node runs all steps of a repair.
-
-        Returns:
-            The progress updates. The last one has a final state.
-        """
+        """Repair the requested ranges that this node holds, for another node. Without ``part``, run all steps."""
         self.node.get_replica(keyspace)
         self.check_started()
         ranges = select_part(self.membership, keyspace, options, part or RepairPart())
@@ -501,7 +460,7 @@ class RepairService:
         """
         self.node.get_replica(keyspace)
         self.check_started()
-        receiver = CopyReceiver(self.node, self.node.stream_progress, keyspace, source_endpoint)
+        receiver = CopyReceiver(self.node, keyspace, source_endpoint)
         await self._running.copy(receiver.run(partitions))
 
     async def cancel(self, repair_id: str) -> None:

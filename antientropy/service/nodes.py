@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from gossiper import AsyncGossiper, Gossiper
+from antientropy.gossip import GONE_STATUSES
+from gossiper import AsyncGossiper, Gossiper, Status
 
 #: The gossip key of a member whose service has a placement.
 PLACEMENT_KEY: Final = "PLACEMENT"
@@ -33,13 +34,18 @@ class GossipNodes:
 
     def list_placed_members(self) -> dict[str, bool]:
         """Return the live members that may have a placement, each with whether it has announced one."""
-        return {
-            view.endpoint: PLACEMENT_KEY in view.metadata
-            for view in self._gossiper.members(alive=True)
+        members = {}
+        for view in self._gossiper.members():
+            # One that has not replied to its first probe may have rows too.
+            if view.liveness == "down" or view.status == Status.SHUTDOWN or view.status in GONE_STATUSES:
+                continue
             # 0.4.0 announces no placement. A member with a Replicator cannot have one.
-            if PLACEMENT_KEY in view.metadata
-            or (view.get("RELEASE_VERSION") == "0.4.0" and not any(key.startswith("REPLICA_") for key in view.metadata))
-        }
+            is_old = view.get("RELEASE_VERSION") == "0.4.0"
+            if PLACEMENT_KEY in view.metadata or (
+                is_old and not any(key.startswith("REPLICA_") for key in view.metadata)
+            ):
+                members[view.endpoint] = PLACEMENT_KEY in view.metadata
+        return members
 
 
 @dataclass(frozen=True)

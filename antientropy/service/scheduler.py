@@ -205,11 +205,7 @@ class RepairScheduler:
         return annotated_summaries
 
     async def update(self) -> list[RangeSummary]:
-        """Fetch the histories of all replicas, and update the schedule.
-
-        Returns:
-            The summaries of the ranges that were fetched.
-        """
+        """Fetch the histories of all replicas, update the schedule, and return the summaries of those ranges."""
         return [summary for keyspace in self._schedules for summary in await self._update(keyspace)]
 
     # --- main loop ---

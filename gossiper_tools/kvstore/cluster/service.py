@@ -8,18 +8,10 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from antientropy.repair.rpc.statuses import ErrorTranslator
-from antientropy.repair.rpc.transport import Method, MethodKind, Service
+from antientropy.repair.rpc.transport import Service
 from gossiper_tools.kvstore.v1 import cluster_pb2 as pb
 
-CLUSTER_SERVICE: Final = Service(
-    "kvstore.v1.ClusterService",
-    {
-        "ExchangeRoster": Method(MethodKind.UNARY, pb.ExchangeRosterRequest, pb.ExchangeRosterResponse),
-        "FetchRoster": Method(MethodKind.UNARY, pb.FetchRosterRequest, pb.FetchRosterResponse),
-        "Read": Method(MethodKind.UNARY, pb.ReplicaReadRequest, pb.OperationResults),
-        "Write": Method(MethodKind.UNARY, pb.ReplicaWriteRequest, pb.OperationResults),
-    },
-)
+CLUSTER_SERVICE: Final = Service.from_descriptor(pb.DESCRIPTOR.services_by_name["ClusterService"])
 
 
 class ClusterHandler:

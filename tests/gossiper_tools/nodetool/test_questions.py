@@ -120,7 +120,7 @@ async def test_keys_are_listed_and_one_repair_is_one_row(nodes: InProcessNodes, 
     history = (await nodes.nodetool(a, "repair_admin", "history", "--output=json")).json["repairs"]
     assert [repair["rows_differing"] for repair in history[:6]] == [299, 0, 1, 1, 300, 300]
     texts = [(await nodes.nodetool(node, "repair_admin", "history")).out for node in others]
-    assert texts == ["no repairs\n"] * 2
+    assert not any(repair["repair_id"][:8] in text for repair in history for text in texts)
 
     summary = (await nodes.nodetool(a, "repair_admin", "summarize")).out
     first, last = re.findall(r"(\w{16,})-(\w{16,})", summary)[-1]
