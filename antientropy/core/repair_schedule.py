@@ -209,12 +209,14 @@ class RepairSchedule:
             return []
         return [state for state in self.ranges if not state.dead_replicas and self.due_at(state, utc_offset) <= now]
 
-    def record_failure(self, state: RangeState, now: float, reason: str) -> None:
-        """Record a failed repair, and schedule a retry with exponential backoff."""
+    def record_failure(self, state: RangeState, now: float, reason: str, *, within_period: bool = False) -> None:
+        """Record a failed repair, and schedule a retry with exponential backoff, at most a period if so required."""
         state.failures += 1
         state.last_error = reason[:_ERROR_CHARACTERS_MAX]
         backoff_seconds = RETRY_SECONDS * 2.0 ** min(state.failures - 1, 60)
-        state.retry_at = now + min(RETRY_SECONDS_MAX, backoff_seconds)
+        state.retry_at = now + min(
+            RETRY_SECONDS_MAX, backoff_seconds, self.settings.period_seconds if within_period else math.inf
+        )
 
     def due_at(self, state: RangeState, utc_offset: float = 0.0) -> float:
         """Return the time at which a range becomes due, adjusted for windows, retries and the initial delay."""

@@ -11,10 +11,7 @@ from antientropy.core.tokens import ALL_TOKENS, TOKEN_BITS, TokenRange
 from antientropy.repair.history import fetch_peer_histories, summarize_ranges
 from antientropy.repair.local import LocalNode
 from antientropy.repair.membership import Membership, ReplicatedRange, is_covered
-from antientropy.repair.models import (
-    RangeSummary,
-    ReplicaDescription,
-)
+from antientropy.repair.models import RangeSummary, ReplicaDescription
 from antientropy.replicas.indexed import in_thread
 
 

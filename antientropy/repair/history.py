@@ -340,8 +340,9 @@ async def fetch_peer_histories(
 
 async def recall(transport: PeerTransport, endpoint: str, request: pb.RecallRequest) -> pb.RecallResponse | None:
     """Return the response of a peer, or None if it does not reply in time."""
+    (named := pb.RecallRequest(callee=codec.hash_callee(endpoint))).MergeFrom(request)
     try:
-        response = await transport.connect(endpoint).unary("Recall", request, FETCH_TIMEOUT_SECONDS)
+        response = await transport.connect(endpoint).unary("Recall", named, FETCH_TIMEOUT_SECONDS)
     except CallError as error:
         logger.debug("failed to fetch the repair history from %s: %s", endpoint, error)
         return None

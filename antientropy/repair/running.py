@@ -13,12 +13,7 @@ from typing import Final
 from antientropy import limits
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange
-from antientropy.errors import (
-    RepairRequestError,
-    RepairRunningError,
-    ServiceStoppedError,
-    StoreError,
-)
+from antientropy.errors import RepairRequestError, RepairRunningError, ServiceStoppedError, StoreError
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.coordinator import RepairCoordinator, list_local_ranges
 from antientropy.repair.coordinator.progress import RepairProgress

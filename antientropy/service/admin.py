@@ -209,10 +209,12 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
                 updates = self._service.run_part(keyspace, options, request.part if request.HasField("part") else None)
             else:  # An operator's repair waits for other repairs until the deadline of its call cancels it.
                 updates = self.delegate.repair(keyspace, options, wait_seconds=REPAIR_SECONDS_MAX)
+            encode_part = create_part_encoder() if request.HasField("part") else None
             async with aclosing(updates):
-                encode = create_part_encoder() if request.HasField("part") else _encode_update
                 async for update in updates:
-                    if (message := encode(keyspace, update)) is not None:
+                    if encode_part is None:
+                        yield encode_report(pb.RepairUpdate(keyspace=keyspace), update)
+                    elif (message := encode_part(update)) is not None:
                         yield message
 
     async def ListRepairs(  # noqa: N802 - the name is defined by the gRPC service
@@ -403,10 +405,6 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         if len(self._service.keyspaces) != 1:
             raise RepairRequestError(f"specify one of these keyspaces: {', '.join(sorted(self._service.keyspaces))}")
         return self._service.keyspaces[0]
-
-
-def _encode_update(keyspace: str, update: RepairUpdate) -> pb.RepairUpdate | None:
-    return encode_report(pb.RepairUpdate(keyspace=keyspace), update)
 
 
 def _find_repair(prefix: str, repairs: list[RepairInfo]) -> RepairInfo:

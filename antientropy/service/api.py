@@ -355,8 +355,8 @@ class RepairService:
 
         Args:
             keyspace: The name of the keyspace.
-            ask_peers: Also fetch the histories of the other live replicas, because each node records only the repairs
-                that it coordinated. Fetching takes one round trip, or two seconds if a replica does not respond.
+            ask_peers: Also fetch the histories of the other live replicas, which may know of later repairs. Fetching
+                takes one round trip, or two seconds if a replica does not respond.
 
         Returns:
             One summary for each range that this node holds.
@@ -395,7 +395,7 @@ class RepairService:
             PlacementError: The placement of this node has raised an exception, or has returned something invalid.
             RepairRunningError: An overlapping repair on this node did not finish in time.
             ServiceStoppedError: The service has not been started, or was stopped during the repair.
-            StoreError: The local store failed.
+            StoreError: The local store failed, and no other node could continue the repair.
         """
         options = await self.resolve_options(keyspace, options)
         ranges = self.membership.select(keyspace, options)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from antientropy.gossip import GONE_STATUSES
-from gossiper import AsyncGossiper, Gossiper, Status
+from gossiper import AsyncGossiper, Gossiper, Status, __version__
 
 #: The gossip key of a member whose service has a placement.
 PLACEMENT_KEY: Final = "PLACEMENT"
@@ -33,18 +33,19 @@ class GossipNodes:
         return "" if view is None else view.metadata.get("DC", "")
 
     def list_placed_members(self) -> dict[str, bool]:
-        """Return the live members that may have a placement, each with whether it has announced one."""
+        """Return the live members that may have a placement, each with whether its silence leaves that open."""
         members = {}
         for view in self._gossiper.members():
             # One that has not replied to its first probe may have rows too.
             if view.liveness == "down" or view.status == Status.SHUTDOWN or view.status in GONE_STATUSES:
                 continue
+            if PLACEMENT_KEY in view.metadata:
+                members[view.endpoint] = True
             # 0.4.0 announces no placement. A member with a Replicator cannot have one.
-            is_old = view.get("RELEASE_VERSION") == "0.4.0"
-            if PLACEMENT_KEY in view.metadata or (
-                is_old and not any(key.startswith("REPLICA_") for key in view.metadata)
+            elif view.get("RELEASE_VERSION") == "0.4.0" and not any(
+                key.startswith("REPLICA_") for key in view.metadata
             ):
-                members[view.endpoint] = PLACEMENT_KEY in view.metadata
+                members[view.endpoint] = __version__ != "0.4.0"
         return members
 
 

@@ -19,6 +19,7 @@ from antientropy.repair.descriptions import summarize
 from antientropy.repair.history import recall
 from antientropy.repair.membership import ReplicatedRange, select_ranges
 from antientropy.repair.models import RangeSummary, RepairOptions, RepairState, ScheduledRange, ScheduleStatus
+from antientropy.repair.rpc.codec import hash_replicas
 from antientropy.repair.running import finish_repair
 from antientropy.service.checks import check_service
 from antientropy.v1.repair_pb2 import RecallRequest
@@ -49,7 +50,7 @@ class RepairScheduler:
     whose only replica is this node is repaired too, because its tombstones can be purged only after a repair.
 
     Under a placement, each repair scans every node, so the schedulers start one repair per period between them. Of the
-    reachable nodes whose scheduler is running, the one with the lowest endpoint starts it.
+    reachable nodes that have the same ring and a running scheduler, the one with the lowest endpoint starts it.
 
     Args:
         service: The service that runs the repairs.
@@ -120,12 +121,12 @@ class RepairScheduler:
             self._unregister_gauges()
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-            self._service.node.scheduled_keyspaces.clear()
+            self._service.node.scheduled_rings.clear()
 
     def pause(self) -> None:
         """Suspend scheduling until :meth:`resume` is called or the node restarts. A running repair continues."""
         self._is_paused = True
-        self._service.node.scheduled_keyspaces.clear()
+        self._service.node.scheduled_rings.clear()
 
     def resume(self) -> None:
         """Resume after :meth:`pause`, and start any repairs that are due."""
@@ -234,7 +235,7 @@ class RepairScheduler:
             if self._membership.allows_stray_rows:  # The scans cost the same, and all ranges then stay due together.
                 due_ranges = [state for state in schedule.ranges if not state.dead_replicas]
             await self._repair(due_ranges)
-        elif self._membership.allows_stray_rows and keyspace not in self._service.node.scheduled_keyspaces:
+        elif self._membership.allows_stray_rows and keyspace not in self._service.node.scheduled_rings:
             await self._hand_off(keyspace, now)
 
     async def _hand_off(self, keyspace: str, now: float) -> None:
@@ -250,17 +251,21 @@ class RepairScheduler:
     async def _list_ring(self, keyspace: str) -> Sequence[ReplicatedRange]:
         """Return all ranges of a placement if this node starts their repairs, and otherwise none."""
         node, local_endpoint = self._service.node, self._membership.local_endpoint
-        node.scheduled_keyspaces.discard(keyspace)  # If the placement raises an error, the next node takes over.
+        node.scheduled_rings.pop(keyspace, None)  # If the placement raises an error, the next node takes over.
         ring = self._membership.list_known_ranges(keyspace)
-        nodes = {endpoint for endpoint, is_placed in self._membership.list_members().items() if is_placed}
+        nodes = set(self._membership.list_members())
         nodes.update(*(part.replicas for part in ring))
         if local_endpoint not in nodes:
             return ()
+        # A node that has left, and still has the old ring, must not keep the others from repairing the new one.
+        ring_hash = hash_replicas([str([part.replicas for part in ring])])
         if self.is_active:
-            node.scheduled_keyspaces.add(keyspace)
+            node.scheduled_rings[keyspace] = ring_hash
         request = RecallRequest(keyspace=keyspace, omits_ranges=True)
         for endpoint in filter(self._membership.is_alive, sorted(other for other in nodes if other < local_endpoint)):
-            if (response := await recall(node.transport, endpoint, request)) is not None and response.is_scheduling:
+            if (
+                response := await recall(node.transport, endpoint, request)
+            ) is not None and response.scheduled_ring == ring_hash:
                 return ()
         return ring
 
@@ -316,7 +321,7 @@ class RepairScheduler:
         for state in (schedule := self._schedules[keyspace]).ranges:
             was_repaired = state.repaired_at is not None and state.repaired_at >= started_at
             if state.token_range in attempted_ranges and not was_repaired:
-                schedule.record_failure(state, self._clock(), reason)
+                schedule.record_failure(state, self._clock(), reason, within_period=self._membership.allows_stray_rows)
 
     # --- metrics ---
 

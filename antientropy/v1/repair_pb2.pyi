@@ -74,8 +74,10 @@ class ScanRequest(_message.Message):
     """The endpoint of the coordinator, if it only asks for its turn or renews it. A request without this starts the scan."""
     held_turn: _builtins.int
     """The ID of a scan that must still have the turn, or 0."""
-    callee: _builtins.str
-    """The endpoint at which the caller has reached this node. If it is set, a node with another name rejects the request."""
+    callee: _builtins.int
+    """The lower half of the xxh3_64 hash of the endpoint that the caller has dialed. A node with another name rejects the
+    request, unless this is 0.
+    """
     def __init__(
         self,
         *,
@@ -84,7 +86,7 @@ class ScanRequest(_message.Message):
         is_check: _builtins.bool = ...,
         turn_for: _builtins.str = ...,
         held_turn: _builtins.int = ...,
-        callee: _builtins.str = ...,
+        callee: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -189,7 +191,7 @@ class ValidateRequest(_message.Message):
     the participant accepts older rows only from repair. Versions are encoded as 8 big-endian bytes without trailing
     zeros, so 0 is empty.
     """
-    callee: _builtins.str
+    callee: _builtins.int
     """As in ScanRequest."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValidateRequest.Range]:
@@ -204,7 +206,7 @@ class ValidateRequest(_message.Message):
         repair: _builtins.int = ...,
         repaired_version: _builtins.bytes = ...,
         ranges: _abc.Iterable[Global___ValidateRequest.Range] | None = ...,
-        callee: _builtins.str = ...,
+        callee: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1137,11 +1139,14 @@ class RecallRequest(_message.Message):
     OMITS_RANGES_FIELD_NUMBER: _builtins.int
     HASHES_PRIMARIES_FIELD_NUMBER: _builtins.int
     DATACENTERS_FIELD_NUMBER: _builtins.int
+    CALLEE_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     omits_ranges: _builtins.bool
     """Leave out the repaired ranges."""
     hashes_primaries: _builtins.bool
     """Fill `primaries_hash`."""
+    callee: _builtins.int
+    """As in ScanRequest."""
     @_builtins.property
     def datacenters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The data centers within which a primary is chosen. If empty, it is chosen among all owners."""
@@ -1153,10 +1158,11 @@ class RecallRequest(_message.Message):
         omits_ranges: _builtins.bool = ...,
         hashes_primaries: _builtins.bool = ...,
         datacenters: _abc.Iterable[_builtins.str] | None = ...,
+        callee: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["datacenters", b"datacenters", "hashes_primaries", b"hashes_primaries", "keyspace", b"keyspace", "omits_ranges", b"omits_ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["callee", b"callee", "datacenters", b"datacenters", "hashes_primaries", b"hashes_primaries", "keyspace", b"keyspace", "omits_ranges", b"omits_ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1168,11 +1174,11 @@ class RecallResponse(_message.Message):
 
     RANGES_FIELD_NUMBER: _builtins.int
     PRIMARIES_HASH_FIELD_NUMBER: _builtins.int
-    IS_SCHEDULING_FIELD_NUMBER: _builtins.int
+    SCHEDULED_RING_FIELD_NUMBER: _builtins.int
     primaries_hash: _builtins.int
     """The xxh3_64 hash of the comma-separated primaries of all partitions."""
-    is_scheduling: _builtins.bool
-    """Whether the node has a scheduler that can start the repairs of the keyspace's whole ring."""
+    scheduled_ring: _builtins.int
+    """If the node's scheduler can start the repairs of the whole ring, a nonzero hash of the owners of all partitions."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairedRange]:
         """At most 1,024 ranges. The list is empty if the keyspace is unknown."""
@@ -1182,11 +1188,11 @@ class RecallResponse(_message.Message):
         *,
         ranges: _abc.Iterable[Global___RepairedRange] | None = ...,
         primaries_hash: _builtins.int = ...,
-        is_scheduling: _builtins.bool = ...,
+        scheduled_ring: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_scheduling", b"is_scheduling", "primaries_hash", b"primaries_hash", "ranges", b"ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["primaries_hash", b"primaries_hash", "ranges", b"ranges", "scheduled_ring", b"scheduled_ring"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,10 +8,12 @@ from random import Random
 from typing import Any
 
 import pytest
-from placed_dicts import ENDPOINTS, KEYS, Node, Rows, are_placed, fail, in_cluster, place, start
+from placed_dicts import ENDPOINTS, KEYS, Node, Rows, are_placed, fail, in_cluster, place, set_ring, start
 
 from antientropy import (
     ApplicationStore,
+    FixedMembership,
+    MemoryRowStore,
     RepairMode,
     RepairScheduler,
     RepairService,
@@ -214,6 +216,44 @@ def test_lines_of_progress_name_their_ranges() -> None:
         assert {line.partition(" kv, ")[2] for line in lines} == {f"partitions {n}-{n + 63}" for n in range(0, 256, 64)}
 
 
+def test_forced_pull_does_not_complete_without_a_source() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, _ = await start(cluster, 3, "ab")
+        await cluster.stop(b.member)
+        await asyncio.sleep(5)
+        assert (await a.repair(mode=RepairMode.PULL, force=True)).state is RepairState.PARTIAL
+
+
+def test_hosts_may_name_a_sole_owner_or_a_sender_but_must_share_a_range() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, b, c = await start(cluster, 3, "ab", copies=1)
+        c.rows = dict.fromkeys(KEYS, (2, "new"))
+        assert (await a.repair(peers=[ENDPOINTS["b"]])).state is RepairState.COMPLETED
+        assert (await a.repair(peers=[ENDPOINTS["c"]])).state is RepairState.COMPLETED
+        assert (set(a.rows.values()), set(b.rows.values())) == ({(2, "new")}, {(1, "v")})
+        c.rows.clear()
+        for node in nodes:
+            node.copies = 2
+        assert (await c.repair(peers=[ENDPOINTS["b"]])).state is RepairState.PARTIAL
+
+
+def test_silent_member_of_the_last_release_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossiper.member.protocol.startup.__version__", "0.4.0")
+    monkeypatch.setattr("antientropy.service.nodes.__version__", "0.5.0")
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, _ = await start(cluster, 2, "ab")
+        stores, membership = {"other": MemoryRowStore()}, FixedMembership(ENDPOINTS["c"], [])
+        old = await cluster.start_node(ENDPOINTS["c"], setup=lambda g: RepairService(stores, membership, gossiper=g))
+        await cluster.converged()
+        assert (await a.repair()).state is RepairState.COMPLETED
+        await cluster.kill(old)
+        assert list((await a.repair()).skipped) == [ENDPOINTS["c"]]
+
+
 # --- primaries ---
 
 
@@ -336,6 +376,28 @@ def test_node_that_is_down_delays_only_its_ranges_and_does_not_split_the_schedul
         await asyncio.sleep(100)
         assert len({entry.repaired_at for entry in scheduler.status().ranges}) == 1
         assert await count_repairs(nodes) == [2, 0, 0, 0]
+
+
+def test_scheduler_retries_until_a_former_owner_has_sent_its_rows() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = a, b = await start(cluster, 2, "b")
+        set_ring(nodes, "a")
+        b.hooks["scan"] = fail
+        await schedule(nodes, 3600)
+        await asyncio.sleep(130)
+        assert not any(summary.repaired_at for summary in await a.service.summarize("kv"))
+        b.hooks.clear()
+        await cluster.wait_until(lambda: are_placed(nodes), 200)
+
+
+def test_node_with_an_old_ring_does_not_keep_the_others_from_repairing() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        nodes = await start(cluster, 4, "abcd")
+        set_ring(nodes[1:], "bcd")
+        await schedule(nodes, 3600)
+        await cluster.wait_until(lambda: all(set(filter(node.owns, KEYS)) <= node.rows.keys() for node in nodes), 200)
 
 
 def test_work_of_a_scheduler_grows_linearly_with_the_keyspaces() -> None:

@@ -17,23 +17,14 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from antientropy.core.modes import RepairMode
-from antientropy.core.tokens import (
-    PARTITION_LEVEL,
-    TOKEN_MAX,
-    TokenRange,
-    TokenSet,
-    find_edges,
-)
+from antientropy.core.tokens import PARTITION_LEVEL, TOKEN_MAX, TokenRange, TokenSet, find_edges
 from antientropy.core.tombstones import versions_in_partitions
 from antientropy.errors import RangeLeasedError, StaleReplicaError, StoreCorruptError
 from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.session import RepairSession, SessionResult
 from antientropy.repair.history import RepairedRange
-from antientropy.repair.models import (
-    RepairState,
-    SelectedRange,
-)
+from antientropy.repair.models import RepairState, SelectedRange
 from antientropy.repair.outcome import SyncedRange
 from antientropy.replicas.watermarks import compute_repair_version
 

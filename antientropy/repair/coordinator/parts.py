@@ -24,13 +24,7 @@ import numpy as np
 
 from antientropy import limits
 from antientropy.core.rows import RowSums
-from antientropy.core.tokens import (
-    PARTITIONS,
-    TokenRange,
-    compute_token_ratio,
-    merge_ranges,
-    overlapping_partitions,
-)
+from antientropy.core.tokens import PARTITIONS, TokenRange, compute_token_ratio, merge_ranges, overlapping_partitions
 from antientropy.errors import PeerError, PeerMessageError
 from antientropy.repair.coordinator.batches import OBJECTIONS, RING_CHANGE_ADVICE
 from antientropy.repair.coordinator.context import RepairContext
@@ -131,6 +125,8 @@ def _build_request(
         datacenters=tuple(sorted(set(map(context.node.membership.datacenter, replicas)) & set(options.datacenters))),
     )
     part = pb.RepairPart(turn=turn, failed=context.outcome.failed_peers)
+    if options.full and not turn:
+        part.epoch = context.replica.epoch
     for selection in ranges:
         for sender in selection.send_only:
             part.senders[sender] += bytes(np.flatnonzero(overlapping_partitions(selection.token_range)).tolist())
@@ -148,8 +144,7 @@ async def _follow_part(context: RepairContext, coordinator: str, request: pb.Rep
         limits.REPAIR_SECONDS_MAX,
         silence_seconds if context.outcome.allows_stray_rows else limits.REPAIR_SECONDS_MAX,
     )
-    progress.traffic.requests += 1
-    progress.traffic.find_bytes += request.ByteSize()
+    progress.add_call(request)
     try:
         async with aclosing(stream):
             async for message in stream:
@@ -247,11 +242,11 @@ def select_part(
     return ranges
 
 
-def create_part_encoder() -> Callable[[str, RepairUpdate], pb.RepairUpdate | None]:
+def create_part_encoder() -> Callable[[RepairUpdate], pb.RepairUpdate | None]:
     """Return a function that encodes the updates of one part. It omits most counters, which would outweigh the rows."""
     clock, reported_at = asyncio.get_running_loop().time, -math.inf
 
-    def encode(_keyspace: str, update: RepairUpdate) -> pb.RepairUpdate | None:
+    def encode(update: RepairUpdate) -> pb.RepairUpdate | None:
         nonlocal reported_at
         if not update.is_last and clock() - reported_at < _REPORT_INTERVAL_SECONDS:
             kind, state = ENUM_NUMBERS[update.kind], ENUM_NUMBERS[update.state]

@@ -11,6 +11,8 @@ from dataclasses import replace
 from itertools import compress
 from typing import Final, cast
 
+import grpc
+
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import ALL_TOKENS, PARTITION_RANGES, PARTITIONS, clip_ranges, merge_ranges, subtract
 from antientropy.errors import PeerError
@@ -39,8 +41,9 @@ async def find_members(context: RepairContext) -> set[str]:
         connection = context.node.transport.connect(endpoint, ADMIN_SERVICE)
         try:
             response = await connection.unary("SummarizeRepairs", request, FETCH_TIMEOUT_SECONDS)
-        except CallError:
-            return members[endpoint]  # The repair names a member that has announced a placement, and then fails.
+        except CallError as error:  # If the member is expected to reply, the repair fails on it and names it.
+            return members[endpoint] and error.code is not grpc.StatusCode.UNIMPLEMENTED
+        context.progress.add_call(request, response)
         return context.keyspace in (
             each.keyspace for each in cast("admin_pb2.SummarizeRepairsResponse", response).ranges
         )
@@ -61,11 +64,14 @@ async def check_primaries(context: RepairContext) -> None:
     )
     responses = await run_concurrently(recall(node.transport, endpoint, request) for endpoint in endpoints)
     for endpoint, response in zip(endpoints, responses, strict=True):
-        if response is not None and response.primaries_hash != expected:
+        if response is None:
+            continue
+        context.progress.add_call(request, response)
+        if response.primaries_hash != expected:
             problem = (
                 "names other primaries" if response.primaries_hash else "does not report its primaries, as on 0.4.0"
             )
-            context.outcome.faults[f"{endpoint} {problem}, so -pr may miss partitions; repair without -pr"] = []
+            context.outcome.scope_faults.append(f"{endpoint} {problem}, so -pr may miss partitions; repair without -pr")
 
 
 async def select_own_strays(context: RepairContext) -> list[SelectedRange]:
@@ -112,6 +118,7 @@ async def add_senders(context: RepairContext, endpoints: Collection[str]) -> set
                 senders[selection].append(endpoint)
 
     await run_concurrently(map(survey, sorted(endpoints)))
+    outcome.has_all_strays = outcome.down_peers.issuperset(outcome.failed_peers)
     outcome.ranges = [
         replace(part, peers=tuple(sorted({*part.peers, *found} - {local_endpoint})), send_only=tuple(sorted(found)))
         for part, found in senders.items()
@@ -130,7 +137,7 @@ async def finish_nodes(context: RepairContext, able: Collection[str], turn: int)
             repaired_at=context.progress.started_at,
             differences=part.differences,
         )
-        for part in ([] if options.is_restricted else settled)
+        for part in (settled if outcome.has_all_strays and not options.is_restricted else [])
     ]
     for entry in repaired:
         context.node.history.add_range(context.keyspace, entry)

@@ -148,6 +148,30 @@ async def test_ring_without_gossip_is_repaired_from_a_node_that_owns_nothing(end
     assert (result.state, [store.row_count for store in stores]) == (RepairState.COMPLETED, [1, 1, 0])
 
 
+async def test_primary_repair_fails_if_each_node_takes_the_other_for_the_primary(endpoints: tuple[str, str]) -> None:
+    async with AsyncExitStack() as stack:
+        services = []
+        for local, other in endpoints, endpoints[::-1]:
+            membership = FixedMembership(local.replace("127.0.0.1", "localhost"), [other])
+            services.append(
+                await stack.enter_async_context(RepairService({"kv": MemoryRowStore()}, membership, listen=local))
+            )
+        for service in services:
+            assert (await service.run("kv", RepairOptions(primary_only=True))).state is RepairState.FAILED
+
+
+async def test_full_repair_rebuilds_each_index_once() -> None:
+    async with AsyncExitStack() as stack:
+        nodes, services = [f"127.0.0.1:{stack.enter_context(reserve_port())}" for _ in range(5)], []
+        for node in nodes:
+            service = RepairService(
+                {"kv": MemoryRowStore()}, placement=lambda p: (nodes * 2)[p // 52 :][:2], listen=node
+            )
+            services.append(await stack.enter_async_context(service))
+        assert (await services[0].run("kv", RepairOptions(full=True))).state is RepairState.COMPLETED
+        assert {service.node.replicas["kv"].epoch for service in services} == {1}
+
+
 async def test_swapped_endpoints_of_a_fixed_membership_do_not_complete(endpoints: tuple[str, str]) -> None:
     a, b = endpoints
     async with RepairService({"kv": MemoryRowStore()}, FixedMembership(b, [a]), listen=a) as service:

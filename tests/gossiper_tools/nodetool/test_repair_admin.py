@@ -425,7 +425,7 @@ async def test_schedule_is_shown_for_zero_or_many_ranges(run: Run) -> None:
         full_listing = await run(port, "schedule", "-v")
     assert empty_listing.out.endswith(
         "Windows                : always\nRanges                 : 0, running 0, stalled 0\n\n"
-        "No ranges yet: the node has just started, or it has no primary ranges.\n"
+        "No ranges yet: the node has just started, or another node starts the repairs.\n"
     )
     assert short_listing.out.splitlines()[-1].startswith("... and 6 more")
     assert len(full_listing.out.splitlines()) == 6 + 30
