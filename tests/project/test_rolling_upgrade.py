@@ -1,4 +1,4 @@
-"""Moves three real processes from the last release to the checkout, one at a time, and back.
+"""Moves real processes from the last release to the checkout, one at a time, and back, and repairs mixed clusters.
 
 The tests follow docs/upgrading.md, with the default timeouts. The output of a failed test shows the step and the logs.
 """
@@ -12,8 +12,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections import deque
-from collections.abc import Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -28,7 +28,9 @@ from format_samples import ADVICE
 from pages import ROOT
 from polling import wait_until
 from releases import extract_last_release
+from upgraded_ring import place
 
+from antientropy import ApplicationStore
 from gossiper_tools.kvstore import Consistency, KeyValueClient, KvStoreError, Mutation
 from gossiper_tools.kvstore.devcluster.children import Child, reserve_port
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster
@@ -149,12 +151,13 @@ def read_host_ids(release: Release, node: LocalNode | AppNode) -> dict[str, str]
 
 
 class AppNode(Child):
-    """A process of ``tests/support/upgraded_app.py``, or of ``upgraded_store.py``."""
+    """A process of ``tests/support/upgraded_app.py``, ``upgraded_store.py`` or ``upgraded_ring.py``."""
 
     def __init__(self, directory: Path, port: int, seed_ports: Sequence[int]) -> None:
         super().__init__(directory)
         self.port = str(port)
         self._endpoints = [f"127.0.0.1:{number}" for number in (port, *seed_ports)]
+        self.endpoint = self._endpoints[0]
 
     def start(self, release: Release, module: str = "upgraded_app") -> None:
         self.prefix = release.prefix
@@ -296,6 +299,94 @@ def test_rollout_of_volatile_stores_keeps_all_rows(
         previous = workers
 
 
+# -- a ring with a placement -----------------------------------------------------------------------------------------
+
+
+class Ring:
+    """The nodes of a ring, and the newest version of each key."""
+
+    def __init__(self, nodes: Sequence[AppNode]) -> None:
+        self._nodes = nodes
+        self._versions = {f"key{number}": 0 for number in range(200)}
+        self.set_members(nodes)
+
+    def set_members(self, members: Sequence[AppNode]) -> None:
+        self._endpoints = [member.endpoint for member in members]
+        for node in self._nodes:
+            node.call("set_ring", self._endpoints)
+
+    def select_owned(self, node: AppNode) -> dict[str, int]:
+        return {
+            key: version
+            for key, version in self._versions.items()
+            if node.endpoint in place(self._endpoints, ApplicationStore.partition_of(key))
+        }
+
+    def update_on_one_owner(self, keys: Iterable[str]) -> None:
+        """Write a new version of each key, alternately to its first and its second owner."""
+        writes: dict[str, dict[str, int]] = {node.endpoint: {} for node in self._nodes}
+        for number, key in enumerate(keys):
+            self._versions[key] += 1
+            writes[place(self._endpoints, ApplicationStore.partition_of(key))[number % 2]][key] = self._versions[key]
+        for node in self._nodes:
+            node.call("write", writes[node.endpoint])
+
+    def update_all_on_one_owner(self) -> None:
+        self.update_on_one_owner(self._versions)
+
+    def check_rows(self, with_strays: Sequence[AppNode] = ()) -> None:
+        """Check that each owner has the newest versions, and that exactly ``with_strays`` have other rows."""
+        for node in self._nodes:
+            stored, owned = node.call("read"), self.select_owned(node)
+            assert {key: stored.get(key) for key in owned} == owned, node.name
+            assert (stored != owned) == (node in with_strays), node.name
+
+
+def test_ring_of_both_releases_is_repaired(old: Release, new: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
+    releases = {"new1": new, "new2": new, "old1": old, "old2": old}
+    ports = [exit_stack.enter_context(reserve_port()) for _ in releases]
+    nodes = [AppNode(tmp_path / name, port, ports) for name, port in zip(releases, ports, strict=True)]
+    new1, new2, old1, old2 = nodes
+    for node in nodes:
+        node.start(releases[node.name], "upgraded_ring")
+        exit_stack.callback(print_log, node)
+        exit_stack.callback(node.kill)
+    wait_until(
+        lambda: all(node.is_ready() and node.call("count_serving") == len(nodes) for node in nodes),
+        "not all members are serving",
+        WAIT_SECONDS_MAX,
+    )
+    ring = Ring(nodes)
+
+    # A quarter of the partitions have only old owners, which cannot coordinate a part.
+    assert ring.select_owned(old1).keys() & ring.select_owned(old2).keys()
+    ring.update_all_on_one_owner()
+    new.run_nodetool(new1, "repair")
+    ring.check_rows()
+
+    # An old node repairs only its own partitions.
+    ring.update_on_one_owner(ring.select_owned(old1))
+    old.run_nodetool(old1, "repair")
+    ring.check_rows()
+
+    # Every node now has stray rows, some of which are the only copy of a version. Only gossip still names old2.
+    ring.update_all_on_one_owner()
+    ring.set_members([new1, new2, old1])
+    result = new.execute_nodetool(new1, "repair --output json")
+    report = json.loads(result.out)
+    assert (result.status, report["outcome"]) == (4, "partial"), result.out
+    reasons = " ".join(fault["reason"] for fault in report["faults"])
+    assert [node for node in nodes if node.endpoint in reasons] == [old1, old2]
+    ring.check_rows(with_strays=[old1, old2])
+
+    old.run_nodetool(old1, "repair")
+    ring.check_rows(with_strays=[old2])
+    new.run_nodetool(old2, "repair")
+    ring.check_rows()
+    assert new.run_nodetool(new2, "repair")["rows_moved"] == 0
+    assert [node.name for node in nodes if "Traceback" in node.log_path.read_text()] == []
+
+
 # -- kvstore ---------------------------------------------------------------------------------------------------------
 
 
@@ -383,6 +474,50 @@ def test_kvstore_is_upgraded_and_rolled_back(old: Release, new: Release, tmp_pat
                 for replica in nodes:
                     check_local_rows(replica, expected)
             check_logs(nodes)
+
+
+def read_local_keys(node: LocalNode) -> set[bytes]:
+    with node.client() as client:
+        return {row.key for row in client.scan(consistency=Consistency.LOCAL)}
+
+
+def test_kvstore_delegates_repairs_to_the_other_release(
+    old: Release, new: Release, tmp_path: Path, exit_stack: ExitStack
+) -> None:
+    """Four nodes have three copies, and each initiator is the only node of its release."""
+    nodes = [LocalNode(tmp_path / f"node{number}", repair_period_seconds=0) for number in range(1, 5)]
+    for node, release in zip(nodes, [new, old, old, old], strict=True):
+        node.prefix = release.prefix
+        exit_stack.callback(print_log, node)
+        exit_stack.callback(node.close)
+    start_cluster(nodes)
+    keys: list[bytes] = []
+
+    def restart_after_missed_writes(node: LocalNode, release: Release) -> None:
+        assert node.stop() == 0
+        missed = [b"key%d" % (len(keys) + number) for number in range(100)]
+        with nodes[0].client() as client:
+            client.write([Mutation(key, b"value") for key in missed])
+        keys.extend(missed)
+        node.prefix = release.prefix
+        node.start()
+        wait_until(lambda: all(each.alive_count() == len(nodes) for each in nodes), "a node is down", WAIT_SECONDS_MAX)
+
+    def list_incomplete_keys() -> set[bytes]:
+        copies = Counter(key for node in nodes for key in read_local_keys(node))
+        return {key for key in keys if copies[key] != 3}
+
+    def check_repair(release: Release, initiator: LocalNode) -> None:
+        assert list_incomplete_keys() - read_local_keys(initiator), "no missed row needs another coordinator"
+        release.run_nodetool(initiator, "repair")
+        assert list_incomplete_keys() == set()
+
+    restart_after_missed_writes(nodes[1], old)
+    check_repair(new, nodes[0])
+    restart_after_missed_writes(nodes[1], new)
+    restart_after_missed_writes(nodes[2], new)
+    check_repair(old, nodes[3])
+    check_logs(nodes)
 
 
 # -- the format samples ----------------------------------------------------------------------------------------------
