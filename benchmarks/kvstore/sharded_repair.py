@@ -2,8 +2,9 @@
 
 Usage: ``python -m benchmarks.kvstore.sharded_repair [--rows N] [--json]``
 
-Six nodes with three copies of each row run in one process. One of them repairs all of its partitions. The stores and
-the transports do the counting. A last repair, with one row that differs, shows that they count.
+Six nodes with three copies of each row run in one process. One of them repairs only the partitions that it holds, so
+it coordinates all of them. The stores and its transport do the counting. A last repair, with one row that differs,
+shows that they count.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from antientropy import RepairState
+from antientropy import RepairOptions, RepairState
 from benchmarks.support.common import Json, create_parser, format_table, log_progress, print_result
 from benchmarks.support.rows import build_row
 from benchmarks.support.sharded_cluster import Cluster
@@ -27,12 +28,15 @@ NODES: Final = 6
 
 
 async def count_repair(cluster: Cluster, name: str) -> Json:
-    """Run a repair on the first node, and return the rows that all nodes read and the calls to the busiest peer."""
+    """Repair the first node's partitions, and return the rows that all nodes read and the calls to the busiest peer."""
     coordinator, transport = cluster.nodes[0], cluster.transports[0]
     transport.calls.clear()
     for store in cluster.stores:
         store.rows_read = 0
-    last = [update async for update in coordinator.repair_service.repair(coordinator.keyspace)][-1]
+    service, keyspace = coordinator.repair_service, coordinator.keyspace
+    # Without a selection, other nodes would coordinate the remaining partitions, and their calls would not be counted.
+    held_ranges = tuple(part.token_range for part in service.membership.ranges(keyspace))
+    last = await service.run(keyspace, RepairOptions(token_ranges=held_ranges))
     assert last.state is RepairState.COMPLETED, last.message
     # Nodes exchange rosters after each periodic checkpoint, whether or not a repair is running.
     calls = Counter((peer, method) for peer, method in transport.calls.elements() if method != "ExchangeRoster")
