@@ -57,6 +57,7 @@ TIMED: Final = (
     "pushes",
     "store_scans",
     "store_restart",
+    "ring_repair",
 )
 NAMES: Final = SIMULATED + TIMED
 #: The stored run of ``digests`` covers more than its default, because it supplies Cassandra's figures without Java.

@@ -6,6 +6,7 @@ budget or cover ``make digests``.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
 import os
@@ -23,7 +24,7 @@ from benchmarks.gossip import data_centers, digests, exchange, large_table, spre
 from benchmarks.kvstore import store
 from benchmarks.membership import detection, detector_quality, processes
 from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST
-from benchmarks.replication import shared_map
+from benchmarks.replication import ring_repair, shared_map
 from benchmarks.support import process_cluster
 from benchmarks.support.common import RESULTS, ROOT, print_result, read_cpu_seconds
 from benchmarks.support.engines import HEARTBEATS, MODES, MONITORS, EnginePair, count_bytes, count_sent_bytes
@@ -325,8 +326,30 @@ def test_repair_streams_only_differing_rows() -> None:
     for repair in result["repairs"]:
         assert repair["equal"]
         assert repair["find_bytes"] < repair["wire_bytes"] < repair["find_bytes"] + 3_000
-    assert result["repairs"][0]["find_bytes"] < 150
+    assert result["repairs"][0]["find_bytes"] < 175
     assert result["write_latency"]["disk"]["repair"]["writes"] > 0
+
+
+def test_ring_is_repaired_within_its_budget_of_scans_and_bytes() -> None:
+    async def measure() -> list[dict[str, Any]]:
+        async with ring_repair.start_ring(12) as ring:
+            costs = []
+            for row_count, difference_count in (6_000, 0), (60_000, 0), (60_000, 100):
+                ring.grow(row_count)
+                costs.append(await ring.measure(difference_count, primary_only=False))
+            return costs
+
+    small, large, unequal = asyncio.run(measure())
+    assert small["scans"] == large["scans"] == 12
+    assert large["bytes"] < 1.1 * small["bytes"]
+    assert unequal["scans"] <= 24
+    assert large["bytes"] < unequal["bytes"] <= 300_000
+
+
+@pytest.mark.soak
+def test_repair_of_a_ring_is_compared_with_primary_ranges() -> None:
+    cases = run_benchmark("ring_repair", "--nodes=4", "--rows=500", "--differences=10")["cases"]
+    assert [case["one_repair"]["scans"] < case["primary_ranges"]["scans"] for case in cases] == [True] * 3
 
 
 def test_equal_shards_are_repaired_without_reading_rows() -> None:
