@@ -1,7 +1,8 @@
 """The simulation of a repair service under a placement: stores on a ring that changes while they repair.
 
 Each node reads its own view of the ring, which may be old. A seed chooses one to three copies and some of the faults.
-Disks are durable. The application writes to some of the owners and moves no row, so only repairs do.
+Disks are durable. The application writes to some of the owners and moves no row, so only repairs do. In some
+seeds, all or some nodes run a scheduler. In some, nodes crash or stop at a chosen step of a repair.
 
 The oracle reads the stores directly. These are its invariants:
 
@@ -9,12 +10,16 @@ The oracle reads the stores directly. These are its invariants:
 ``lost_row``          After each ``drop``, some store still has each of its rows, or a newer version.
 ``early_drop``        ``drop`` gets only rows that its node did not own, and that all owners had during that repair.
 ``unowned_merge``     ``merge`` gets only written rows that its node owned, in its own view, during that repair.
-``forbidden_change``  A preview changes no store, and a pull only merges into that of its coordinator.
-``false_completion``  If a repair with all peers completes, the participants agreed on the owners of each partition
-                      that it had to cover, the coordinator still named them after the last ``scan`` or ``merge``
-                      had started, and those owners got the rows that the participants had at its start.
-``no_convergence``    After the faults, a few rounds of repairs leave the newest version of each row, tombstones
-                      included, on exactly its owners.
+``forbidden_change``  A preview changes no store, and a pull only merges into that of its initiator.
+``false_completion``  If a repair with all peers completes, this holds for every partition, or for those that it
+                      names. The participants agreed on the owners, the initiator still named them after the last
+                      ``scan`` or ``merge`` had started, and those owners got the rows that the participants had at
+                      the start or for their scan. Each running member that the initiator saw alive is a participant.
+``stray_left``        After such a repair, no other participant still has one of those rows.
+``no_convergence``    After the faults, the first completed repair from a random node leaves the newest version of
+                      each row, tombstones included, on exactly its owners. If there are schedulers, they start it.
+``scan_rate``         After the faults, the schedulers scan each node in every period, and only as often as one
+                      scheduler would.
 ====================  ==============================================================================================
 """
 
@@ -22,12 +27,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import math
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 from typing import Final
@@ -37,25 +41,31 @@ from antientropy import (
     RepairError,
     RepairMode,
     RepairOptions,
+    RepairScheduler,
     RepairService,
     RepairState,
     RepairUpdate,
-    StoreError,
+    SchedulerSettings,
     TokenRange,
 )
+from antientropy.core.repair_schedule import DUE_FRACTION_MIN, RETRY_SECONDS
+from antientropy.repair.models import SelectedRange
+from antientropy.repair.running import finish_repair
 from gossiper import AsyncGossiper, DeliveryError
 from gossiper.testing import MemoryCluster
-from peerkit.rpc.fake_network import Fault, FaultKind
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
+from tests.simulation.ring_records import PARTITIONS, STEPS, Node, Repair, Ring, Row, identify_step
 from tests.simulation.violation import Violation
 
-Row = tuple[str, int, str | None]
-Ring = tuple[str, ...]
-
-_PARTITIONS: Final = {key: ApplicationStore.partition_of(key) for key in (f"key {number}" for number in range(24))}
 #: These limit the CPU time of a seed.
 _NODES_MAX: Final = 7
 _CONCURRENT_REPAIRS_MAX: Final = 3
-_ROUNDS_MAX: Final = 3
+#: The number of repairs after the faults, of which only the last may have completed.
+_ATTEMPTS_MAX: Final = 2
+#: The period of the schedulers. It is short enough for several repairs during the faults.
+_PERIOD_SECONDS: Final = 30.0
+#: How long a strike waits for a repair to reach its step.
+_STRIKE_WAIT_SECONDS: Final = 10.0
 #: The time in which gossip recovers, and in which the turns of crashed coordinators expire.
 _SETTLE_SECONDS: Final = 20.0
 
@@ -64,59 +74,36 @@ def _get_time() -> float:
     return asyncio.get_running_loop().time()
 
 
-@dataclass(eq=False)
-class Node:
-    """A machine with its disk. It has a member and a service while its process runs."""
-
-    endpoint: str
-    views: list[tuple[float, Ring]]
-    """Each view of the ring that this node has had, with the time at which it began."""
-    rows: dict[str, Row] = field(default_factory=dict)
-    drops: list[tuple[float, Row, Repair]] = field(default_factory=list)
-    delay_seconds: dict[str, float] = field(default_factory=dict)
-    """The duration of ``scan``, ``merge`` and ``drop``."""
-    failing_function: str = ""
-    process: tuple[AsyncGossiper, RepairService] | None = None
-    crash_count: int = 0
-    scanned_at: float = 0.0
-
-    def has(self, row: Row) -> bool:
-        return row[0] in self.rows and self.rows[row[0]][1] >= row[1]
-
-    def has_had(self, row: Row, since: float) -> bool:
-        return self.has(row) or any(at >= since and old[0] == row[0] and old[1] >= row[1] for at, old, _ in self.drops)
-
-    def list_views(self, since: float) -> list[Ring]:
-        ends = [at for at, _ in self.views[1:]] + [math.inf]
-        return [ring for (_, ring), end in zip(self.views, ends, strict=True) if end >= since]
-
-
-@dataclass(eq=False)
-class Repair:
-    """One call of ``repair``."""
-
-    coordinator: Node
-    options: RepairOptions
-    started_at: float
-    rows: dict[Node, list[Row]]
-    """The rows of every store at the start."""
-    id: str = ""
-    worked_at: float = 0.0
-    """The time of the last call of ``scan`` or ``merge`` that can only have come from this repair."""
-    ended_at: float = math.inf
-
-    def may_merge_into(self, node: Node) -> bool:
-        mode = self.options.mode
-        return mode is RepairMode.REPAIR or (mode is RepairMode.PULL and node is self.coordinator)
-
-    def list_due_rows(self, node: Node, partition: int) -> list[Row]:
-        """Return the rows that a node had at the start, except for those that another repair has dropped since."""
-        gone = {row[0] for at, row, repair in node.drops if at >= self.started_at and repair is not self}
-        return [row for row in self.rows.get(node, ()) if _PARTITIONS[row[0]] == partition and row[0] not in gone]
-
-
-#: The repair that has caused a call. Only the tasks of its coordinator inherit it.
+#: The repair that has caused a call. The tasks of its initiator inherit it, but those of other nodes may not.
 _cause: Final = ContextVar[Repair]("cause")
+
+_Updates = AsyncGenerator[RepairUpdate, None]
+
+
+class _ObservedService(RepairService):
+    """Passes the updates of each repair through ``observe``, because a scheduler shows them to no caller."""
+
+    observe: Callable[[RepairOptions, _Updates], _Updates]
+
+    def synchronize(
+        self,
+        keyspace: str,
+        ranges: Sequence[SelectedRange],
+        options: RepairOptions | None = None,
+        *,
+        wait_seconds: float | None = None,
+    ) -> _Updates:
+        updates = super().synchronize(keyspace, ranges, options, wait_seconds=wait_seconds)
+        return self.observe(options or RepairOptions(), updates)
+
+
+@dataclass(frozen=True)
+class _Strike:
+    """A fault that waits for a step of any repair, and then ends one of its nodes."""
+
+    step: str
+    role: str
+    victim: asyncio.Future[Node]
 
 
 class RingSimulation:
@@ -138,6 +125,13 @@ class RingSimulation:
         """The share of the calls of ``merge`` that silently skip a row."""
         self._flip_share = self._random.choice([0, 0.08])
         """The share of the calls of all three functions at whose start the ring flips back."""
+        self._scheduler_share = (0, 0, 1.0, 0, 0, 0, 0.4, 0)[seed % 8]
+        """The share of the nodes that run a scheduler."""
+        self._has_strikes = self._random.random() < 0.5
+        self._strike: _Strike | None = None
+        self._latency_seconds = self._random.choice([0.001, 0.02, 0.1])
+        self._call_count = 0
+        """The number of calls of the three functions that are in progress."""
         self._written: set[Row] = set()
         self._versions = itertools.count(1)
         self._repairs: dict[Repair, asyncio.Task[None]] = {}
@@ -152,19 +146,20 @@ class RingSimulation:
     async def run(self, seconds: float) -> None:
         """Inject faults for ``seconds``, and then require convergence."""
         random = self._random
-        latency_seconds = random.choice([0.001, 0.02, 0.1])
-        self._cluster.network.faults = lambda _: Fault(FaultKind.DELAY, latency_seconds * random.random() ** 3)
+        self._cluster.network.faults = self._observe_message
         faults = [self._restart, self._cut, self._cancel, self._slow, self._break]
         actions = [self._join, self._leave, self._flip_back, *random.sample(faults, random.randint(1, 4))]
         try:
             async with self._cluster, self._tasks:
                 await self._add_nodes(random.randint(3, 4))
                 await self._cluster.converged()
-                for key in _PARTITIONS:
+                for key in PARTITIONS:
                     self._write(key)
                 end = _get_time() + seconds
                 self._tasks.create_task(self._keep_writing(end))
                 async with asyncio.TaskGroup() as running:
+                    if self._has_strikes:
+                        running.create_task(self._keep_striking(end))
                     while _get_time() < end:
                         running.create_task(random.choice(actions)())
                         for _ in range(2):
@@ -202,10 +197,43 @@ class RingSimulation:
     def _list_owner_sets(self, node: Node, partition: int, since: float) -> list[set[str]]:
         return [set(self._list_owners(ring, partition)) for ring in node.list_views(since)]
 
+    def _observe_message(self, message: Crossing) -> Fault:
+        """Follow the steps of the repairs, and return the fate of a message."""
+        if self.machines[message.origin].is_crashing:
+            return Fault(FaultKind.DROP)
+        if message.is_request and (repair := self._find_sender(message)) is not None:
+            target, step = self.machines[message.destination], identify_step(message, repair.step)
+            if step == "scan":
+                repair.scans.setdefault(target, (_get_time(), list(target.rows.values())))
+            elif step == "drop":
+                self._record_finisher(target, repair)
+            elif message.method == "Repair":
+                repair.delegates.append(target)
+            if step:
+                self._reach_step(repair, step, target)
+        return Fault(FaultKind.DELAY, self._latency_seconds * self._random.random() ** 3)
+
+    def _find_sender(self, request: Crossing) -> Repair | None:
+        """Return the repair whose initiator, or whose coordinator of a part, has sent a request."""
+        if (known := _cause.get(None)) is not None:
+            return known
+        for repair in self._list_running():
+            if repair.step == "sessions" and repair.delegates[-1:] == [self.machines[request.origin]]:
+                return repair
+        return None
+
+    def _record_finisher(self, node: Node, repair: Repair) -> None:
+        if node.finisher is None or repair.scans[node][0] >= node.finisher.scans[node][0]:
+            node.finisher = repair
+
+    def _list_running(self) -> list[Repair]:
+        return [repair for repair in self._history if repair.ended_at > _get_time()]
+
     def _find_causes(self, node: Node) -> list[Repair]:
         """Return the repairs from which the current call of ``scan`` or ``merge`` may have come."""
         known = _cause.get(None)
-        causes = [known] if known else [repair for repair in self._history if repair.ended_at >= node.scanned_at]
+        recent = (repair for repair in self._history if node in repair.scans and repair.ended_at >= node.scanned_at)
+        causes = [known] if known else list(recent)
         if len(causes) == 1:
             causes[0].worked_at = _get_time()
         return causes
@@ -214,31 +242,34 @@ class RingSimulation:
         return all(self.machines[endpoint].has_had(row, since) for endpoint in endpoints for row in rows)
 
     def _check_completed(self, repair: Repair, result: RepairUpdate) -> None:
-        node, options, since = repair.coordinator, repair.options, repair.started_at
+        node, options, since = repair.initiator, repair.options, repair.started_at
         if options.is_restricted or options.peers or options.primary_only:
             return
 
+        participants = {*repair.members, *(self.machines[endpoint] for endpoint in result.compared_endpoints)}
+
         def is_repaired(partition: int, owners: set[str]) -> bool:
-            participants = [self.machines[endpoint] for endpoint in owners.union(result.compared_endpoints)]
-            rows = [row for other in participants for row in repair.list_due_rows(other, partition)]
-            is_agreed = all(owners in self._list_owner_sets(other, partition, since) for other in participants)
+            nodes = participants.union(self.machines[endpoint] for endpoint in owners)
+            rows = [row for other in nodes for row in repair.list_due_rows(other, partition)]
+            is_agreed = all(owners in self._list_owner_sets(other, partition, since) for other in nodes)
             return is_agreed and self._have_had(owners, rows, since)
 
-        for partition in sorted(set(_PARTITIONS.values())):
+        self.counts["checked completion"] += 1
+        for partition in filter(repair.covers, sorted(set(PARTITIONS.values()))):
             candidates = self._list_owner_sets(node, partition, max(since, repair.worked_at))
-            if options.token_ranges:
-                is_covered = all(map(options.token_ranges[0].contains, (partition << 56, (partition + 1 << 56) - 1)))
-            else:
-                is_owned = all(node.endpoint in owners for owners in candidates)
-                is_covered = is_owned or bool(repair.list_due_rows(node, partition))
-            if is_covered and not any(is_repaired(partition, owners) for owners in candidates):
+            if not (repaired := [owners for owners in candidates if is_repaired(partition, owners)]):
                 self._report("false_completion", f"{node.endpoint} has not repaired partition {partition}")
+                return
+            holders = {other.endpoint for other in participants if repair.list_kept_rows(other, partition)}
+            if not any(holders <= owners for owners in repaired):
+                strays = sorted(holders - repaired[-1])
+                self._report("stray_left", f"{node.endpoint} has left rows of partition {partition} on {strays}")
                 return
 
     def _list_problems(self) -> list[str]:
         problems = []
         for key, row in {row[0]: row for row in sorted(self._written)}.items():
-            expected = dict.fromkeys(self._list_owners(self._rings[-1], _PARTITIONS[key]), row)
+            expected = dict.fromkeys(self._list_owners(self._rings[-1], PARTITIONS[key]), row)
             actual = {endpoint: node.rows[key] for endpoint, node in self.machines.items() if key in node.rows}
             if actual != expected:
                 problems.append(f"expected {expected}, found {actual}")
@@ -251,30 +282,77 @@ class RingSimulation:
             node.delay_seconds.clear()
         self._publish(self._rings[-1])
         await asyncio.sleep(_SETTLE_SECONDS)
-        while self._repairs:
-            await asyncio.wait(self._repairs.values())
-        nodes = [node for node in self.machines.values() if node.rows or node.endpoint in self._rings[-1]]
-        for node in nodes:
-            await self._start(node)
+        await self._wait_until_idle()
+        for node in self.machines.values():
+            if node.rows or node.has_scheduler or node.endpoint in self._rings[-1]:
+                await self._start(node)
         await self._cluster.converged()
-        for node in nodes * _ROUNDS_MAX:
-            if self._list_problems():
-                await self._spawn_repair(node, RepairOptions())
+        await (self._await_schedulers() if self._scheduler_share else self._repair_once())
+
+    async def _wait_until_idle(self) -> None:
+        """Wait for all repairs and calls. The limit on the virtual time of a seed is the deadline."""
+        while self._call_count or self._list_running():
+            await asyncio.sleep(1)
+
+    def _check_converged(self) -> None:
         if problems := self._list_problems():
             raise Violation("no_convergence", "; ".join(problems[:3]))
 
+    async def _repair_once(self) -> None:
+        for _ in range(_ATTEMPTS_MAX):
+            nodes = [node for node in self.machines.values() if node.process is not None]
+            await self._spawn_repair(self._random.choice(nodes), RepairOptions())
+            if self._history[-1].is_completed:
+                self._check_converged()
+                return
+            self._record("retry after the faults")
+        raise Violation("no_convergence", f"none of {_ATTEMPTS_MAX} repairs has completed")
+
+    async def _await_schedulers(self) -> None:
+        """Require that the schedulers alone converge the ring, and then count their scans for two periods."""
+        failures = Counter(old.initiator for old in self._history if old.is_scheduled and not old.is_completed)
+        backoff_seconds = RETRY_SECONDS * 2 ** (max(failures.values()) - 1) if failures else 0
+        await self._wait_until_idle()
+        first, started_at = len(self._history), _get_time()
+        scan_counts = {node: node.scan_count for node in self.machines.values() if node.process is not None}
+        while not any(repair.is_completed for repair in self._history[first:]):
+            if _get_time() > started_at + backoff_seconds + 2 * _PERIOD_SECONDS:
+                raise Violation("no_convergence", "no scheduled repair has completed")
+            await asyncio.sleep(1)
+        self._check_converged()
+        self._record("scheduled convergence")
+        converged_counts = {node: node.scan_count for node in scan_counts}
+        await asyncio.sleep(2 * _PERIOD_SECONDS)
+        for node, count in converged_counts.items():
+            # A repair scans a node twice only if it has merged rows.
+            converging_count, later_count = count - scan_counts[node], node.scan_count - count
+            if converging_count > 2 * _ATTEMPTS_MAX or not 2 <= later_count <= 2 / DUE_FRACTION_MIN + 1:
+                detail = f"{converging_count} times to converge, and {later_count} times in the next two periods"
+                raise Violation("scan_rate", f"{node.endpoint} has scanned {detail}")
+        self._check_converged()
+
     # --- the application ---
+
+    async def _stay_in_call(self, seconds: float) -> None:
+        self._call_count += 1
+        try:
+            await asyncio.sleep(seconds)
+        finally:
+            self._call_count -= 1
 
     async def _wait_in(self, function: str, node: Node, crash_count: int) -> None:
         if self._random.random() < self._flip_share:
             await self._flip_back()
-        await asyncio.sleep(node.delay_seconds.get(function, 0.01))
+        await self._stay_in_call(node.delay_seconds.get(function, 0.01))
         if node.failing_function == function or node.crash_count != crash_count:  # A crashed process changes nothing.
             raise ConnectionError
 
     async def _scan(self, node: Node, crash_count: int) -> AsyncIterator[Row]:
         self._find_causes(node)
         node.scanned_at, rows = _get_time(), list(node.rows.values())
+        node.scan_count += 1
+        if (repair := _cause.get(None)) is not None:  # The initiator sends no request to itself.
+            repair.scans.setdefault(node, (node.scanned_at, rows))
         await self._wait_in("scan", node, crash_count)
         for row in rows:
             yield row
@@ -284,7 +362,7 @@ class RingSimulation:
         if not starts:
             self._report("forbidden_change", f"no repair may merge {rows} into {node.endpoint}")
         for row in rows:
-            owner_sets = self._list_owner_sets(node, _PARTITIONS[row[0]], min(starts, default=0))
+            owner_sets = self._list_owner_sets(node, PARTITIONS[row[0]], min(starts, default=0))
             if row not in self._written or not any(node.endpoint in owners for owners in owner_sets):
                 self._report("unowned_merge", f"{node.endpoint} got {row}")
         await self._wait_in("merge", node, crash_count)
@@ -295,16 +373,19 @@ class RingSimulation:
         node.rows |= {row[0]: row for row in rows if not node.has(row)}
 
     async def _drop(self, node: Node, crash_count: int, rows: list[Row]) -> None:
-        repair = _cause.get()
+        if (repair := _cause.get(node.finisher)) is None:
+            self._report("forbidden_change", f"no repair may drop {rows} from {node.endpoint}")
+            return
         since = repair.started_at
+        self._reach_step(repair, "drop", node)
         if repair.options.mode is not RepairMode.REPAIR:
             self._report("forbidden_change", f"a {repair.options.mode.name} drops {rows} from {node.endpoint}")
         for row in rows:
-            owner_sets = self._list_owner_sets(node, _PARTITIONS[row[0]], since)
+            owner_sets = self._list_owner_sets(node, PARTITIONS[row[0]], since)
             if not any(node.endpoint not in owners and self._have_had(owners, [row], since) for owners in owner_sets):
                 self._report("early_drop", f"{node.endpoint} may drop {row}")
         if self._random.random() < self._ambush_share:
-            await self._ambush(repair, _PARTITIONS[rows[0][0]])
+            await self._ambush(node, repair, PARTITIONS[rows[0][0]])
         await self._wait_in("drop", node, crash_count)
         for row in rows:
             if node.rows.get(row[0]) == row:
@@ -317,7 +398,7 @@ class RingSimulation:
         """Write or delete a key on some of the owners that a random node names."""
         random, view = self._random, self._choose().views[-1][1]
         row = (key, next(self._versions), random.choice([None, "a", "b"]))
-        owners = [self.machines[endpoint] for endpoint in self._list_owners(view, _PARTITIONS[key])]
+        owners = [self.machines[endpoint] for endpoint in self._list_owners(view, PARTITIONS[key])]
         for node in random.sample(owners, random.randint(1, len(owners))):
             if node.process is not None:
                 node.rows[key] = row
@@ -326,7 +407,7 @@ class RingSimulation:
 
     async def _keep_writing(self, end: float) -> None:
         while _get_time() < end:
-            self._write(self._random.choice(list(_PARTITIONS)))
+            self._write(self._random.choice(list(PARTITIONS)))
             await asyncio.sleep(self._random.expovariate(1))
 
     async def _start(self, node: Node) -> None:
@@ -334,7 +415,8 @@ class RingSimulation:
             scan, merge, drop = self._scan, self._merge, self._drop
             run = node, node.crash_count
             store = ApplicationStore(partial(scan, *run), partial(merge, *run), drop=partial(drop, *run))
-            services.append(RepairService({"kv": store}, placement=list_owners, gossiper=member))
+            services.append(service := _ObservedService({"kv": store}, placement=list_owners, gossiper=member))
+            service.observe = partial(self._observe_repair, node)
 
         def list_owners(partition: int) -> list[str]:
             return self._list_owners(node.views[-1][1], partition)
@@ -344,6 +426,8 @@ class RingSimulation:
             services: list[RepairService] = []
             member = await self._cluster.start_node(node.endpoint, setup=attach, wait=False, seeds=tuple(self.machines))
             node.process = member, services[0]
+            if node.has_scheduler:
+                await RepairScheduler(services[0], SchedulerSettings(period_seconds=_PERIOD_SECONDS)).start()
 
     # --- repairs ---
 
@@ -358,37 +442,58 @@ class RingSimulation:
         if len(self._repairs) < _CONCURRENT_REPAIRS_MAX:
             self._spawn_repair(node, random.choice(restricted) if random.random() < 0.4 else RepairOptions())
 
-    def _spawn_repair(self, node: Node, options: RepairOptions) -> asyncio.Task[None]:
+    def _add_repair(self, node: Node, options: RepairOptions) -> Repair:
         rows = {other: list(other.rows.values()) for other in self.machines.values()}
+        running = [other for other in self.machines.values() if other.process is not None]
+        members = [other for other in running if node.process and node.process[0].is_alive(other.endpoint)]
+        self._history.append(repair := Repair(node, options, _get_time(), rows, members))
+        return repair
+
+    def _spawn_repair(self, node: Node, options: RepairOptions) -> asyncio.Task[None]:
         # The strategies alternate, so that no random choice depends on them.
-        options = replace(options, strategy="tree" if len(self._history) % 2 else "sketch")
-        repair = Repair(node, options, _get_time(), rows)
+        repair = self._add_repair(node, replace(options, strategy="tree" if len(self._history) % 2 else "sketch"))
 
         def finish(_: object) -> None:
             repair.ended_at = _get_time()
             del self._repairs[repair]
 
-        self._history.append(repair)
-        task = self._repairs[repair] = self._tasks.create_task(self._follow(repair))
+        task = self._repairs[repair] = self._tasks.create_task(self._request_repair(repair))
         task.add_done_callback(finish)
         return task
 
-    async def _follow(self, repair: Repair) -> None:
-        node = repair.coordinator
+    async def _request_repair(self, repair: Repair) -> None:
+        node = repair.initiator
         if node.process is None:
             return
-        _cause.set(repair)
-        self._record("repair", f"{node.endpoint} {repair.options if repair.options != RepairOptions() else ''}")
         try:
-            async with aclosing(node.process[1].repair("kv", repair.options)) as updates:
+            await finish_repair(self._follow(repair, node.process[1].repair("kv", repair.options)))
+        except RepairError as error:
+            self._record("repair error", f"{node.endpoint} {error}")
+
+    def _observe_repair(self, node: Node, options: RepairOptions, updates: _Updates) -> _Updates:
+        if asyncio.current_task() in self._repairs.values():
+            return updates
+        repair = self._add_repair(node, options)
+        repair.is_scheduled = True
+        return self._follow(repair, updates)
+
+    async def _follow(self, repair: Repair, updates: _Updates) -> _Updates:
+        """Pass the updates of a repair on, and check its result."""
+        endpoint, name = repair.initiator.endpoint, "scheduled repair" if repair.is_scheduled else "repair"
+        _cause.set(repair)
+        self._record(name, f"{endpoint} {repair.options if repair.options != RepairOptions() else ''}")
+        try:
+            async with aclosing(updates):
                 async for update in updates:
                     repair.id = update.repair_id
-        except (RepairError, StoreError) as error:
-            self._record("repair error", f"{node.endpoint} {error}")
-            return
-        self._record(f"repair {update.state.value}", f"{node.endpoint} {update.message}")
-        if update.state is RepairState.COMPLETED:
-            self._check_completed(repair, update)
+                    if update.is_last:
+                        self._record(f"{name} {update.state.value}", f"{endpoint} {update.message}")
+                    if update.state is RepairState.COMPLETED:
+                        repair.is_completed = True
+                        self._check_completed(repair, update)
+                    yield update
+        finally:
+            repair.ended_at = _get_time()
 
     # --- the ring ---
 
@@ -411,6 +516,10 @@ class RingSimulation:
         ring = self._rings[-1][:position] + endpoints + self._rings[-1][position:]
         self.machines |= {endpoint: Node(endpoint, [(_get_time(), ring)]) for endpoint in endpoints}
         self._publish(ring)
+        for endpoint in endpoints:
+            self.machines[endpoint].has_scheduler = self._random.random() < self._scheduler_share
+        if self._scheduler_share and not any(node.has_scheduler for node in self.machines.values()):
+            self.machines[self._random.choice(endpoints)].has_scheduler = True
         for endpoint in endpoints:
             await self._start(self.machines[endpoint])
 
@@ -438,16 +547,47 @@ class RingSimulation:
             return False
         self._record(ending, node.endpoint)
         member, node.process = node.process[0], None
-        node.crash_count += ending == "crash"
+        node.is_crashing = ending == "crash"
+        node.crash_count += node.is_crashing
         with suppress(DeliveryError):
             await (self._cluster.stop if ending == "stop" else self._cluster.kill)(member)
+        node.is_crashing = False
         return True
 
     async def _restart(self) -> None:
-        node = self._choose()
-        if await self._end(node, self._random.choice(["stop", "crash"])):
+        await self._end_and_start(self._choose(), self._random.choice(["stop", "crash"]))
+
+    async def _end_and_start(self, node: Node, ending: str) -> None:
+        if await self._end(node, ending):
             await asyncio.sleep(self._random.choice([0, 1, 10]))
             await self._start(node)
+
+    async def _keep_striking(self, end: float) -> None:
+        """Crash or stop one node after another, each at a random step of a repair."""
+        while (seconds := end - _get_time()) > 0:
+            step = self._random.choice(STEPS)
+            # The coordinators of the parts are chosen after the survey. Until then, any peer may become one.
+            other_role = "peer" if step in STEPS[:3] else "part coordinator"
+            role, ending = (
+                self._random.choice(["initiator", other_role]),
+                self._random.choice(["crash", "crash", "stop"]),
+            )
+            strike = self._strike = _Strike(step, role, asyncio.get_running_loop().create_future())
+            await asyncio.wait([strike.victim], timeout=min(seconds + 0.001, _STRIKE_WAIT_SECONDS))
+            self._strike = None
+            if strike.victim.done() and (node := strike.victim.result()).process is not None:
+                self._record(f"{role} ended in {step}", node.endpoint)
+                await self._end_and_start(node, ending)
+
+    def _reach_step(self, repair: Repair, step: str, target: Node) -> None:
+        """Record that a repair is working on ``target``, and release a strike that waits for this step."""
+        repair.step, strike = step, self._strike
+        if strike is None or strike.step != step or strike.victim.done() or repair.ended_at <= _get_time():
+            return
+        victims = {"initiator": [repair.initiator], "peer": [target], "part coordinator": repair.delegates[-1:]}
+        # Some requests pass, so that a strike may come at any point of the step.
+        if victims[strike.role] and self._random.random() < (0.2 if step == "sessions" else 0.5):
+            strike.victim.set_result(victims[strike.role][0])
 
     async def _cut(self) -> None:
         one, *others = self._random.sample(list(self.machines), self._random.choice([2, len(self.machines)]))
@@ -462,16 +602,16 @@ class RingSimulation:
             await self._interrupt(self._random.choice(list(self._repairs)))
 
     async def _interrupt(self, repair: Repair) -> None:
-        self._record("cancel", repair.coordinator.endpoint)
-        if repair.id and (process := repair.coordinator.process) and self._random.random() < 0.5:
+        self._record("cancel", repair.initiator.endpoint)
+        if repair.id and (process := repair.initiator.process) and self._random.random() < 0.5:
             with suppress(RepairError):
                 await process[1].cancel(repair.id)
         elif task := self._repairs.get(repair):
             task.cancel()  # This closes the generator.
 
-    async def _ambush(self, repair: Repair, partition: int) -> None:
+    async def _ambush(self, node: Node, repair: Repair, partition: int) -> None:
         """Delay a ``drop`` while its node owns the rows again, and while their other holders try to drop theirs."""
-        node, self._ambush_share = repair.coordinator, self._ambush_share / 2
+        self._ambush_share /= 2
         if rings := [ring for ring in self._rings if node.endpoint in self._list_owners(ring, partition)]:
             self._record("ambush", node.endpoint)
             holders = self._list_owners(node.views[-1][1], partition)
@@ -480,7 +620,7 @@ class RingSimulation:
                 self._tasks.create_task(self._interrupt(repair))
             for endpoint in holders:
                 self._spawn_repair(self.machines[endpoint], RepairOptions())
-            await asyncio.sleep(self._random.choice([3, 3, 20, 20, 130]))
+            await self._stay_in_call(self._random.choice([3, 3, 20, 20, 130]))
 
     async def _slow(self) -> None:
         node, function = self._choose(), self._random.choice(["scan", "merge", "drop"])
