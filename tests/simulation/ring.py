@@ -12,9 +12,9 @@ The oracle reads the stores directly. These are its invariants:
 ``unowned_merge``     ``merge`` gets only written rows that its node owned, in its own view, during that repair.
 ``forbidden_change``  A preview changes no store, and a pull only merges into that of its initiator.
 ``false_completion``  If a repair with all peers completes, this holds for every partition, or for those that it
-                      names. The participants agreed on the owners, the initiator still named them after the last
-                      ``scan`` or ``merge`` had started, and those owners got the rows that the participants had at
-                      the start or for their scan. Each running member that the initiator saw alive is a participant.
+                      names. The participants agreed on the owners, the initiator still named them when the drops
+                      started, and those owners got the rows that the participants had at the start or for their
+                      scan. Each running member that the initiator saw alive is a participant.
 ``stray_left``        After such a repair, no other participant still has one of those rows.
 ``no_convergence``    After the faults, the first completed repair from a random node leaves the newest version of
                       each row, tombstones included, on exactly its owners. If there are schedulers, they start it.
@@ -125,6 +125,8 @@ class RingSimulation:
         """The share of the calls of ``merge`` that silently skip a row."""
         self._flip_share = self._random.choice([0, 0.08])
         """The share of the calls of all three functions at whose start the ring flips back."""
+        self._rotates_in_check = seed % 8 == 5
+        """Whether the ring may rotate when a repair starts its check, which only its initiator can still notice."""
         self._scheduler_share = (0, 0, 1.0, 0, 0, 0, 0.4, 0)[seed % 8]
         """The share of the nodes that run a scheduler."""
         self._has_strikes = self._random.random() < 0.5
@@ -207,6 +209,8 @@ class RingSimulation:
                 repair.scans.setdefault(target, (_get_time(), list(target.rows.values())))
             elif step == "drop":
                 self._record_finisher(target, repair)
+                if repair.step != "drop":
+                    repair.worked_at = _get_time()
             elif message.method == "Repair":
                 repair.delegates.append(target)
             if step:
@@ -280,6 +284,7 @@ class RingSimulation:
         self._lag_seconds = self._ambush_share = self._omission_share = self._flip_share = 0
         for node in self.machines.values():
             node.delay_seconds.clear()
+        self._rotates_in_check = False
         self._publish(self._rings[-1])
         await asyncio.sleep(_SETTLE_SECONDS)
         await self._wait_until_idle()
@@ -581,6 +586,8 @@ class RingSimulation:
 
     def _reach_step(self, repair: Repair, step: str, target: Node) -> None:
         """Record that a repair is working on ``target``, and release a strike that waits for this step."""
+        if self._rotates_in_check and step == "check" and repair.step != step and self._random.random() < 0.5:
+            self._publish(self._rings[-1][1:] + self._rings[-1][:1])
         repair.step, strike = step, self._strike
         if strike is None or strike.step != step or strike.victim.done() or repair.ended_at <= _get_time():
             return

@@ -72,7 +72,7 @@ class Repair:
     """The other nodes that were asked to coordinate a part, in that order."""
     is_completed: bool = False
     worked_at: float = 0.0
-    """The time of the last call of ``scan`` or ``merge`` that can only have come from this repair."""
+    """The time of the first Finish request, or of the last ``scan`` or ``merge`` that only this repair can explain."""
     ended_at: float = math.inf
 
     def may_merge_into(self, node: Node) -> bool:

@@ -96,7 +96,11 @@ def run_seed(options: Options) -> SeedResult:
 
 def _run_attachment_seed(options: Options) -> SeedResult:
     violation = None
-    with tempfile.TemporaryDirectory(prefix="simulation-") as directory, _disable_logging_and_fsync():
+    with (
+        tempfile.TemporaryDirectory(prefix="simulation-") as directory,
+        _disable_logging_and_fsync(),
+        _collect_garbage_rarely(),
+    ):
         simulation: MapSimulation | ReplicatorSimulation | RingSimulation
         if options.map:
             simulation = MapSimulation(options.seed, Path(directory))

@@ -9,27 +9,33 @@ from typing import Any
 
 import pytest
 
+from antientropy.core import repair_schedule
 from antientropy.core.repair import SessionStateMachine
-from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
+from antientropy.errors import PeerError
+from antientropy.repair import handoff
+from antientropy.repair.coordinator import coordinator, parts, strays
+from antientropy.repair.coordinator.context import RepairContext
+from antientropy.repair.models import RepairOptions, SelectedRange
 from antientropy.repair.outcome import Outcome, SyncedRange
 from antientropy.repair.placement import Placement
 from antientropy.replicas.application import StoreAdapter
 from antientropy.replicas.scanned_store import ScannedStore
+from antientropy.service import api, scheduler
+from antientropy.v1.admin_pb2 import RepairPart
 from antientropy.v1.repair_pb2 import ValidateResponse
 from tests.simulation.options import Options
 from tests.simulation.run import run_seed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-record_response, list_settled, scan = BatchClient._record_response, Outcome.list_settled, StoreAdapter.scan
-check_merged_rows = ScannedStore.check_merged_rows
+list_settled, scan = Outcome.list_settled, StoreAdapter.scan
+check_merged_rows, select = ScannedStore.check_merged_rows, Placement.select
 
 
-def overlook_strays(client: BatchClient, peer: str, results: list[ValidatedRange], response: ValidateResponse) -> None:
-    for result, entry in zip(results, response.ranges, strict=True):
-        if peer not in result.selection.peers and entry.outcome == ValidateResponse.OUTCOME_UNEQUAL:
+def overlook_strays(response: ValidateResponse, _count: int) -> None:
+    for entry in response.ranges:
+        if entry.outcome == ValidateResponse.OUTCOME_UNEQUAL:
             entry.outcome = ValidateResponse.OUTCOME_EQUAL
-    record_response(client, peer, results, response)
 
 
 def trust_absent_owners(outcome: Outcome) -> list[SyncedRange]:
@@ -51,34 +57,102 @@ async def scan_during_drop(calls: StoreAdapter, *arguments: Any) -> None:
     await scan(unguarded, *arguments)
 
 
-#: The attribute to replace, a seed that shows the defect, and the invariant that must fail.
-DEFECTS = {
-    "only the coordinator sends strays": ((BatchClient, "_record_response", overlook_strays), 1, "false_completion"),
-    "a node with strays receives rows": ((SessionStateMachine, "is_receiver", lambda *_: True), 1, "unowned_merge"),
-    "a participant may name other owners": ((Placement, "find_objections", lambda *_: {}), 0, "unowned_merge"),
-    "the owners may change in a repair": ((Placement, "describe_change", lambda *_: ""), 47, "false_completion"),
-    "some owners are enough for a drop": ((Outcome, "list_settled", trust_absent_owners), 3, "early_drop"),
-    "an owner that has failed counts": ((Outcome, "list_settled", trust_failed_owners), 1, "early_drop"),
-    "merge may omit rows": ((ScannedStore, "check_merged_rows", tolerate_absent_rows), 94, "early_drop"),
-    "a drop may outlast its turn": ((StoreAdapter, "scan", scan_during_drop), 21, "lost_row"),
+def select_own_partitions(placement: Placement, keyspace: str, options: RepairOptions) -> list[SelectedRange]:
+    return [part for part in select(placement, keyspace, options) if placement.local_endpoint in part.replicas]
+
+
+async def find_no_members(_: RepairContext) -> set[str]:
+    return set()
+
+
+def select_part_without_senders(ring: Placement, keyspace: str, options: RepairOptions, _: RepairPart) -> Any:
+    return parts.select_part(ring, keyspace, options, RepairPart())
+
+
+def trust_absent_senders(outcome: Outcome) -> list[SyncedRange]:
+    senders = {sender for selection in outcome.ranges for sender in selection.send_only}
+    return [replace(part, nodes=part.nodes.union(senders)) for part in list_settled(outcome)]
+
+
+async def trust_failed_part(context: RepairContext, endpoint: str, ranges: list[SelectedRange], turn: int) -> None:
+    try:
+        await parts.delegate_part(context, endpoint, ranges, turn)
+    except PeerError:
+        for part in ranges:
+            nodes = frozenset({*part.replicas, *part.send_only})
+            context.outcome.synced.append(SyncedRange(part.token_range, part.replicas, nodes, 0))
+
+
+async def fail_part(_context: RepairContext, endpoint: str, _request: object) -> None:
+    raise PeerError(endpoint, "has failed")
+
+
+async def do_nothing(*_: object) -> None:
+    pass
+
+
+#: The invariant that must fail, a seed that shows the defect, and the attributes to replace.
+DEFECTS: dict[str, tuple[Any, ...]] = {
+    "only the initiator sends strays": ("false_completion", 0, (strays, "check_outcomes", overlook_strays)),
+    "a node with strays receives rows": ("unowned_merge", 0, (SessionStateMachine, "is_receiver", lambda *_: True)),
+    "a participant may name other owners": ("unowned_merge", 7, (Placement, "find_objections", lambda *_: {})),
+    "the owners may change in a repair": ("false_completion", 21, (Placement, "describe_change", lambda *_: "")),
+    "some owners are enough for a drop": ("early_drop", 1, (Outcome, "list_settled", trust_absent_owners)),
+    "an owner that has failed counts": ("early_drop", 1, (Outcome, "list_settled", trust_failed_owners)),
+    "merge may omit rows": ("early_drop", 1, (ScannedStore, "check_merged_rows", tolerate_absent_rows)),
+    "a drop may outlast its turn": ("lost_row", 12, (StoreAdapter, "scan", scan_during_drop)),
+    "only local partitions are covered": ("false_completion", 0, (Placement, "select", select_own_partitions)),
+    "members outside the ring are overlooked": ("stray_left", 12, (strays, "find_members", find_no_members)),
+    # A coordinator that has crashed also fails the check, which would hide the defect. These fail only their parts.
+    "a failed part counts as synced": (
+        "early_drop",
+        0,
+        (parts, "_follow_part", fail_part),
+        (coordinator, "delegate_part", trust_failed_part),
+    ),
+    "stray rows are kept": ("stray_left", 0, (handoff, "_drop", do_nothing)),
+    # A sender that fails is a fault of its own, so only one that a part has omitted can be absent from a settled range.
+    "a node drops rows that it has not sent": (
+        "early_drop",
+        0,
+        (api, "select_part", select_part_without_senders),
+        (Outcome, "list_settled", trust_absent_senders),
+    ),
+}
+#: The same for the schedulers. These defects show only after the faults, which can therefore be short.
+SCHEDULER_DEFECTS: dict[str, tuple[Any, ...]] = {
+    "no scheduler starts a repair": ("no_convergence", 6, (scheduler.RepairScheduler, "_check", do_nothing)),
+    "repairs are due too early": ("scan_rate", 10, (repair_schedule, "DUE_FRACTION_MIN", -0.2)),
 }
 
 
-@pytest.mark.parametrize("seed", range(3))  # Three seeds cover each number of copies.
+def assert_defect_is_found(defect: tuple[Any, ...], monkeypatch: pytest.MonkeyPatch, step: int, seconds: float) -> None:
+    invariant, first_seed, *replacements = defect
+    for replacement in replacements:
+        monkeypatch.setattr(*replacement)
+    # A change of timing may let the first seed pass.
+    seeds = range(first_seed, first_seed + 120, step)
+    results = (run_seed(Options(seed=seed, ring=True, seconds=seconds)) for seed in seeds)
+    assert invariant in (result.violation.invariant for result in results if result.violation)
+    gc.collect()  # A file that the interrupted seed has left open must fail this test, and not a later one.
+
+
+@pytest.mark.parametrize("seed", [0, 1, 14])  # These cover each number of copies. The last has schedulers.
 def test_rows_reach_their_owners(seed: int) -> None:
-    options = Options(seed=seed, ring=True)
+    options = Options(seed=seed, ring=True, seconds=10)
     assert run_seed(options).violation is None, options.command()
 
 
 def test_seed_is_replayed_exactly() -> None:
-    assert run_seed(Options(seed=3, ring=True)) == run_seed(Options(seed=3, ring=True))
+    options = Options(seed=3, ring=True, seconds=10)
+    assert run_seed(options) == run_seed(options)
 
 
 @pytest.mark.parametrize("defect", DEFECTS)
 def test_defect_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    replacement, first_seed, invariant = DEFECTS[defect]
-    monkeypatch.setattr(*replacement)
-    # A change of timing may let the first seed pass. Every third one has the same number of copies.
-    results = (run_seed(Options(seed=seed, ring=True)) for seed in range(first_seed, 120, 3))
-    assert invariant in (result.violation.invariant for result in results if result.violation)
-    gc.collect()  # A file that the interrupted seed has left open must fail this test, and not a later one.
+    assert_defect_is_found(DEFECTS[defect], monkeypatch, 3, 20)  # Every third seed has as many copies.
+
+
+@pytest.mark.parametrize("defect", SCHEDULER_DEFECTS)
+def test_defect_of_schedulers_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert_defect_is_found(SCHEDULER_DEFECTS[defect], monkeypatch, 4, 1)  # Every fourth seed has schedulers.
