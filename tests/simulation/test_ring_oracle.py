@@ -102,7 +102,7 @@ DEFECTS: dict[str, tuple[Any, ...]] = {
     "merge may omit rows": ("early_drop", 1, (ScannedStore, "check_merged_rows", tolerate_absent_rows)),
     "a drop may outlast its turn": ("lost_row", 12, (StoreAdapter, "scan", scan_during_drop)),
     "only local partitions are covered": ("false_completion", 0, (Placement, "select", select_own_partitions)),
-    "members outside the ring are overlooked": ("stray_left", 12, (strays, "find_members", find_no_members)),
+    "members outside the ring are overlooked": ("stray_left", 23, (strays, "find_members", find_no_members)),
     # A coordinator that has crashed also fails the check, which would hide the defect. These fail only their parts.
     "a failed part counts as synced": (
         "early_drop",
