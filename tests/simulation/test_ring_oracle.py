@@ -137,15 +137,17 @@ def assert_defect_is_found(defect: tuple[Any, ...], monkeypatch: pytest.MonkeyPa
     gc.collect()  # A file that the interrupted seed has left open must fail this test, and not a later one.
 
 
-@pytest.mark.parametrize("seed", [0, 1, 14])  # These cover each number of copies. The last has schedulers.
+@pytest.mark.parametrize("seed", [1, 14])  # These have two and three copies, and the second has schedulers.
 def test_rows_reach_their_owners(seed: int) -> None:
     options = Options(seed=seed, ring=True, seconds=10)
     assert run_seed(options).violation is None, options.command()
 
 
 def test_seed_is_replayed_exactly() -> None:
-    options = Options(seed=3, ring=True, seconds=10)
-    assert run_seed(options) == run_seed(options)
+    options = Options(seed=3, ring=True, seconds=5)
+    result = run_seed(options)
+    assert result.violation is None, options.command()  # This seed has one copy.
+    assert run_seed(options) == result
 
 
 @pytest.mark.parametrize("defect", DEFECTS)
