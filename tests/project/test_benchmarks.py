@@ -326,7 +326,7 @@ def test_repair_streams_only_differing_rows() -> None:
     for repair in result["repairs"]:
         assert repair["equal"]
         assert repair["find_bytes"] < repair["wire_bytes"] < repair["find_bytes"] + 3_000
-    assert result["repairs"][0]["find_bytes"] < 175
+    assert result["repairs"][0]["find_bytes"] < 155
     assert result["write_latency"]["disk"]["repair"]["writes"] > 0
 
 

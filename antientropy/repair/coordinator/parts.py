@@ -167,6 +167,8 @@ async def _follow_part(context: RepairContext, coordinator: str, request: pb.Rep
     except CallError as error:
         if error.code is grpc.StatusCode.ABORTED:  # Its store has failed. No session is lost.
             raise PeerError(coordinator, f"failed: {error.detail}") from error
+        if error.code is grpc.StatusCode.INVALID_ARGUMENT:
+            raise PeerError(coordinator, f"rejected its part ({error.detail}): {RING_CHANGE_ADVICE}") from error
         raise
     return update
 

@@ -164,9 +164,8 @@ async def test_full_repair_rebuilds_each_index_once() -> None:
     async with AsyncExitStack() as stack:
         nodes, services = [f"127.0.0.1:{stack.enter_context(reserve_port())}" for _ in range(5)], []
         for node in nodes:
-            service = RepairService(
-                {"kv": MemoryRowStore()}, placement=lambda p: (nodes * 2)[p // 52 :][:2], listen=node
-            )
+            (store := MemoryRowStore()).apply(Row(b"%d" % number, 1, b"v") for number in range(50))
+            service = RepairService({"kv": store}, placement=lambda p: (nodes * 2)[p // 52 :][:2], listen=node)
             services.append(await stack.enter_async_context(service))
         assert (await services[0].run("kv", RepairOptions(full=True))).state is RepairState.COMPLETED
         assert {service.node.replicas["kv"].epoch for service in services} == {1}
