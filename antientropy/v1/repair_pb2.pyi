@@ -75,8 +75,8 @@ class ScanRequest(_message.Message):
     held_turn: _builtins.int
     """The ID of a scan that must still have the turn, or 0."""
     callee: _builtins.int
-    """The lower half of the xxh3_64 hash of the endpoint that the caller has dialed. A node with another name rejects the
-    request, unless this is 0.
+    """The CRC-32 of the endpoint that the caller has dialed. A node with another name rejects the request, unless this
+    is 0.
     """
     def __init__(
         self,
