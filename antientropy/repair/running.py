@@ -83,7 +83,7 @@ class RunningRepairs:
         # There is no await until the repair is listed, so of two that start concurrently, the second sees the first.
         if self._is_stopped:
             raise ServiceStoppedError("the repair service is not running")
-        progress = RepairProgress(repair_id, node.clock, trace=options.trace)
+        progress = RepairProgress(repair_id, node.clock, trace=options.trace, is_part=part is not None)
         outcome = Outcome(ranges, node.membership.allows_stray_rows)
         outcome.failed_peers = dict.fromkeys(part.failed if part else (), "has failed earlier in the repair")
         # Without other coordinators, the failure of the local store ends the repair.
