@@ -20,9 +20,10 @@ from typing import Any, Final, Protocol, cast, runtime_checkable
 
 import grpc
 import grpc.aio
+from google.protobuf import symbol_database
 from google.protobuf.descriptor import ServiceDescriptor
+from google.protobuf.descriptor_pb2 import ServiceDescriptorProto
 from google.protobuf.message import Message
-from google.protobuf.message_factory import GetMessageClass
 
 from antientropy.errors import AntiEntropyError
 from antientropy.v1 import admin_pb2, repair_pb2
@@ -65,11 +66,13 @@ class Service:
     @classmethod
     def from_descriptor(cls, descriptor: ServiceDescriptor) -> Service:
         """Return the service that a ``.proto`` file defines."""
-        methods = {}
-        for method in descriptor.methods:
+        methods, get_class = {}, symbol_database.Default().GetSymbol
+        # In protobuf 4.21, a descriptor shows neither the streams of a method nor the classes of its messages.
+        descriptor.CopyToProto(definition := ServiceDescriptorProto())
+        for method in definition.method:
             kind = MethodKind.RESPONSE_STREAM if method.server_streaming else MethodKind.UNARY
             kind = MethodKind.REQUEST_STREAM if method.client_streaming else kind
-            methods[method.name] = Method(kind, GetMessageClass(method.input_type), GetMessageClass(method.output_type))
+            methods[method.name] = Method(kind, get_class(method.input_type[1:]), get_class(method.output_type[1:]))
         return cls(descriptor.full_name, methods)
 
     def get_path(self, method: str) -> str:
