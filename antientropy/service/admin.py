@@ -168,7 +168,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
     async def DescribePlacement(  # noqa: N802 - the name is defined by the gRPC service
         self, request: pb.DescribePlacementRequest, context: Context
     ) -> pb.DescribePlacementResponse:
-        """List the owners of each partition. The call fails with UNIMPLEMENTED if the service has no placement.
+        """List the owners of each partition. The response is empty if the service has no placement.
 
         Args:
             request: The keyspace, which may be omitted if there is only one.
@@ -179,7 +179,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         """
         membership = self._service.membership
         if not membership.allows_stray_rows:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this node has no placement")
+            return pb.DescribePlacementResponse()
         async with _abort_on_error(context):
             replica = self._service.node.get_replica(keyspace := self._resolve_keyspace(request.keyspace))
             ring = membership.list_known_ranges(keyspace)

@@ -102,7 +102,7 @@ class RepairAdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DescribePlacement(self, request, context):
-        """Lists the owners of each partition. The status is UNIMPLEMENTED unless the application has a placement of its own.
+        """Lists the owners of each partition. The response is empty unless the application has a placement of its own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -38,7 +38,7 @@ class RepairAdminServiceStub:
     DescribeReplica: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DescribeReplicaRequest, _admin_pb2.DescribeReplicaResponse]
     """Describes this node's replica of a keyspace."""
     DescribePlacement: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DescribePlacementRequest, _admin_pb2.DescribePlacementResponse]
-    """Lists the owners of each partition. The status is UNIMPLEMENTED unless the application has a placement of its own."""
+    """Lists the owners of each partition. The response is empty unless the application has a placement of its own."""
     Repair: _grpc.UnaryStreamMultiCallable[_admin_pb2.RepairRequest, _admin_pb2.RepairUpdate]
     """Runs a repair. The last update has a final state. Cancelling the call cancels the repair. The node delegates the
     ranges that it does not hold to their replicas, with the same call, and reports the sum.
@@ -66,7 +66,7 @@ class RepairAdminServiceAsyncStub(RepairAdminServiceStub):
     DescribeReplica: _aio.UnaryUnaryMultiCallable[_admin_pb2.DescribeReplicaRequest, _admin_pb2.DescribeReplicaResponse]  # type: ignore[assignment]
     """Describes this node's replica of a keyspace."""
     DescribePlacement: _aio.UnaryUnaryMultiCallable[_admin_pb2.DescribePlacementRequest, _admin_pb2.DescribePlacementResponse]  # type: ignore[assignment]
-    """Lists the owners of each partition. The status is UNIMPLEMENTED unless the application has a placement of its own."""
+    """Lists the owners of each partition. The response is empty unless the application has a placement of its own."""
     Repair: _aio.UnaryStreamMultiCallable[_admin_pb2.RepairRequest, _admin_pb2.RepairUpdate]  # type: ignore[assignment]
     """Runs a repair. The last update has a final state. Cancelling the call cancels the repair. The node delegates the
     ranges that it does not hold to their replicas, with the same call, and reports the sum.
@@ -103,7 +103,7 @@ class RepairAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.DescribePlacementRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.DescribePlacementResponse, _abc.Awaitable[_admin_pb2.DescribePlacementResponse]]:
-        """Lists the owners of each partition. The status is UNIMPLEMENTED unless the application has a placement of its own."""
+        """Lists the owners of each partition. The response is empty unless the application has a placement of its own."""
 
     @_abc_1.abstractmethod
     def Repair(

@@ -134,7 +134,10 @@ class NodeClient:
 
     def describe_placement(self, keyspace: str) -> Any:
         """Return the owners of each partition, as the placement of the node's repair service names them."""
-        return self.call_repair("DescribePlacement", service=_PLACEMENT_SERVICE, keyspace=keyspace)
+        response = self.call_repair("DescribePlacement", service=_PLACEMENT_SERVICE, keyspace=keyspace)
+        if not response.partitions:
+            raise UnsupportedServiceError(self._describe_unsupported(_PLACEMENT_SERVICE))
+        return response
 
     def has_gossip(self) -> bool:
         """Return False if the node's port has no gossip service."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import Any
 
 import pytest
@@ -94,7 +93,7 @@ def test_options_and_descriptions_refer_to_stores() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, b = await start_settled(cluster, 2, workers=2)
-        assert (await summarize(a)).due_at - time.time() == pytest.approx(3600 - 40, abs=30)
+        assert (await summarize(a)).due_at - a.member.environment.wall_clock() == pytest.approx(3600 - 40, abs=30)
         assert (await repair(a, peers=(b.member.endpoint,))).store_count == 2
         assert [(await repair(store, primary_only=True)).store_count for store in (a, b)] == [2, 1]
         description = await get_service(a).describe("kv")

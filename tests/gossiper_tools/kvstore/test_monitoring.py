@@ -48,9 +48,10 @@ def fetch(url: str) -> str:
 async def test_every_series_in_the_dashboard_and_alerts_has_a_value(tmp_path: Path) -> None:
     panels = list(find_expressions(json.loads((MONITORING_DIRECTORY / "dashboard.json").read_text())))
     groups = yaml.safe_load((MONITORING_DIRECTORY / "alerts.yml").read_text())["groups"]
-    # kvstore has no jobs and no replicator.
+    # kvstore has no jobs, no replicator and no placement.
     panels = [panel for panel in panels if "_replicator_" not in panel]
     rules = list(find_expressions([group for group in groups if group["name"] not in {"jobs", "replicator"}]))
+    rules.remove("antientropy_stray_rows > 0")
     ephemeral_ports = dict.fromkeys(("listen", "listen_clients"), "127.0.0.1:0")
     settings: dict[str, Any] = {
         **ephemeral_ports,
