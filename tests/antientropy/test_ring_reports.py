@@ -29,7 +29,12 @@ def test_repair_that_waits_for_a_drop_says_so_and_is_not_at_100_percent() -> Non
     async def _(cluster: MemoryCluster) -> None:
         a, _, c = await start(cluster, 3, "ab")
         c.rows, is_dropping = {KEYS[0]: (1, "v")}, asyncio.Event()
-        c.hooks["drop"] = lambda _: is_dropping.set() or asyncio.sleep(20)
+
+        async def drop_slowly(_: object) -> None:
+            is_dropping.set()
+            await asyncio.sleep(20)
+
+        c.hooks["drop"] = drop_slowly
         first = asyncio.create_task(a.repair())
         await is_dropping.wait()
         assert (await a.service.active_repairs())[0].progress < 1
