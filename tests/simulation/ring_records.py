@@ -1,4 +1,4 @@
-"""What the simulation of a ring records about its nodes and repairs, from their stores and from the network."""
+"""Records the nodes and repairs of a simulated ring, from their stores and from the network."""
 
 from __future__ import annotations
 
