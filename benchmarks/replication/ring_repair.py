@@ -85,7 +85,8 @@ class Ring:
         owners = self._owners[ApplicationStore.partition_of(key)]
         for node in owners:
             self._expected[node][key] = row
-        for node in owners if reaches_all_owners else [owners[number % COPIES]]:
+        receivers = owners if reaches_all_owners else [owners[number % COPIES]]
+        for node in receivers:
             self._stores[node].rows[key] = row
 
     def grow(self, row_count: int) -> None:

@@ -255,7 +255,9 @@ def create_part_encoder() -> Callable[[RepairUpdate], pb.RepairUpdate | None]:
             brief = pb.RepairUpdate(message=update.message, kind=kind, state=state, trace=update.trace)  # type: ignore[arg-type] # numbers
             return brief if update.message else None
         message, reported_at = encode_report(pb.RepairUpdate(), update), clock()
-        for entry in update.outcome.synced if update.is_last and update.outcome.allows_stray_rows else ():
+        if not (update.is_last and update.outcome.allows_stray_rows):
+            return message
+        for entry in update.outcome.synced:
             message.synced.add(
                 token_range=encode_report(pb.TokenRange(), entry.token_range),
                 replicas_hash=hash_replicas(entry.replicas),

@@ -161,8 +161,9 @@ async def finish_nodes(context: RepairContext, able: Collection[str], turn: int)
                     response = message
         except PeerError as error:
             reason = f"may still have stray rows, because it {error.detail}"
-        for selection in strays if reason else ():
-            context.add_fault(selection, reason, endpoint=endpoint)
+        if reason:
+            for selection in strays:
+                context.add_fault(selection, reason, endpoint=endpoint)
         for partition, fault in sorted(response.faults.items()):
             outcome.add_fault(PARTITION_RANGES[partition % PARTITIONS], f"{endpoint} {fault}")
         outcome.dropped_count += response.dropped_count
