@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from peerkit.rpc.fake_network import MemoryNetwork
+
+Handoff = Callable[[], Coroutine[None, None, str]]
+"""A step of a leave, which runs on the event loop of the attachments. It returns the reason if the member must stay."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +24,7 @@ class Environment:
         locate: A function that returns the path to use for one of the application's. Only a sandbox changes it.
         is_searching: A function that returns True while the member may have yet to learn of others that are running.
         is_stop_interrupted: A function that returns True once the application has given up waiting for the stop.
+        handoffs: The steps that precede a leave. An attachment adds its own when it starts.
     """
 
     memory_network: MemoryNetwork | None
@@ -28,3 +32,4 @@ class Environment:
     locate: Callable[[Path], Path]
     is_searching: Callable[[], bool]
     is_stop_interrupted: Callable[[], bool]
+    handoffs: list[Handoff]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 from gossiper import limits
 from gossiper.config import GossipConfig
 from gossiper.core.dissemination.rumours import BATCH_SECONDS
-from gossiper.core.model.effects import Broadcast, LeaveRequested, ShutdownRequested
+from gossiper.core.model.effects import Broadcast
 from gossiper.core.model.messages import Liveness, UserEvent
 from gossiper.errors import (
     CallError,
@@ -29,7 +29,7 @@ from gossiper.errors import (
     UnknownHandlerError,
     UnreachableError,
 )
-from gossiper.member import arguments
+from gossiper.member import arguments, departure
 from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
 from gossiper.member.hosting.direct_calls import attaching_to
@@ -513,38 +513,30 @@ class AsyncGossiper(GossiperBase[Awaitable[object]]):
         runner.execute(Broadcast(UserEvent(self.endpoint, name, payload)))
 
     @_in_protocol_loop
-    async def leave(self, *, timeout_seconds: float = 10.0) -> LeaveReport:
+    async def leave(self, *, timeout_seconds: float = 10.0, force: bool = False) -> LeaveReport:
         """Leave the cluster: notify all live peers, wait for them to confirm, and end gossip.
 
-        Canceling the call while it waits does not undo the departure.
+        A member whose ``RepairService`` has a placement first takes the status LEAVING, waits up to 10 seconds for the
+        placement to omit it, and hands its rows to their owners, however long that takes. If that fails or is
+        canceled, the member stays. Canceling the call later does not undo the departure.
 
         Args:
-            timeout_seconds: The maximum time to wait for confirmations, in seconds.
+            timeout_seconds: The maximum time for each wait for confirmations, in seconds.
+            force: Leave even if the rows cannot be handed off. They may then be lost.
 
         Returns:
             The live peers that confirmed the departure in time, and those that did not.
 
         Raises:
             DeliveryError: No peer acknowledged a broadcast or a published value. The node has left.
-            LifecycleError: This node is not a member of the cluster.
+            LifecycleError: This node is not a member of the cluster, or has not handed off its rows.
             NotRunningError: The gossiper has not been started or is stopping.
         """
         timeout_seconds = arguments.check_seconds("timeout_seconds", timeout_seconds)
-        runner = self._runner
-        runner.execute(LeaveRequested())
-        engine = runner.engine
-        version = engine.local.states_version
-        try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_seconds):
-                    while engine.split_peers_by_ack(version)[1] and runner.running:  # noqa: ASYNC110 - as above
-                        await asyncio.sleep(self.config.interval_seconds / 2)
-            informed_peers, uninformed_peers = engine.split_peers_by_ack(version)
-        finally:
-            runner.dispatch(ShutdownRequested())
-        if runner.running:
-            await runner.end_gossip()
-        return LeaveReport(tuple(informed_peers), tuple(uninformed_peers))
+        arguments.check_flag("force", force)
+        instance = self._supervisor.current
+        await departure.hand_off(instance, timeout_seconds, force=force)
+        return await departure.depart(instance.runner, timeout_seconds)
 
     @_in_protocol_loop
     async def reload_seeds(self) -> ReloadResult:

@@ -95,6 +95,7 @@ class Supervisor:
             self._locate,
             lambda: self.current.runner.engine.lifecycle.is_searching,
             lambda: self.current.is_stop_interrupted,
+            self.current.handoffs,
         )
 
     def _build_instance(self, config: GossipConfig) -> Instance:

@@ -133,7 +133,7 @@ class GossipAdminServiceServicer(object):
         INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
         An operation that has started continues even if the client disconnects.
 
-        Leaves the cluster. The process keeps running without gossip.
+        Leaves the cluster. A node of a ring first hands off its rows. The process keeps running without gossip.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -46,7 +46,7 @@ class GossipAdminServiceStub:
     INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
     An operation that has started continues even if the client disconnects.
 
-    Leaves the cluster. The process keeps running without gossip.
+    Leaves the cluster. A node of a ring first hands off its rows. The process keeps running without gossip.
     """
     Drain: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DrainRequest, _admin_pb2.DrainResponse]
     """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted."""
@@ -77,7 +77,7 @@ class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
     INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
     An operation that has started continues even if the client disconnects.
 
-    Leaves the cluster. The process keeps running without gossip.
+    Leaves the cluster. A node of a ring first hands off its rows. The process keeps running without gossip.
     """
     Drain: _aio.UnaryUnaryMultiCallable[_admin_pb2.DrainRequest, _admin_pb2.DrainResponse]  # type: ignore[assignment]
     """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted."""
@@ -141,7 +141,7 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
         An operation that has started continues even if the client disconnects.
 
-        Leaves the cluster. The process keeps running without gossip.
+        Leaves the cluster. A node of a ring first hands off its rows. The process keeps running without gossip.
         """
 
     @_abc_1.abstractmethod

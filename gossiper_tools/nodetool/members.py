@@ -102,6 +102,11 @@ class Member:
         return self.values.get("HOST_ID")
 
     @property
+    def has_placement(self) -> bool:
+        """Whether the member has a repair service with a placement, and hands off its rows before it leaves."""
+        return "PLACEMENT" in self.values
+
+    @property
     def has_replicator(self) -> bool:
         """Whether the member serves the store of a ``Replicator``."""
         return any(key.startswith(_REPLICA_KEY_PREFIX) for key in self.values)

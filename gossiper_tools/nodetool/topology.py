@@ -19,7 +19,7 @@ from gossiper_tools.nodetool.errors import (
     UnreachableError,
     UnsupportedServiceError,
 )
-from gossiper_tools.nodetool.members import list_members
+from gossiper_tools.nodetool.members import Member, list_members
 from gossiper_tools.nodetool.options import PORT_DEFAULT, Options, connect, node_command, parse_address
 from gossiper_tools.nodetool.render import format_endpoints, to_single_line
 from gossiper_tools.nodetool.ring import (
@@ -160,6 +160,22 @@ def _follow_factor_change(node: NodeClient, options: Options, factor: int, timeo
             time.sleep(_POLL_SECONDS)
 
 
+def _leave(node: NodeClient, handoff_timeout_seconds: float, *, force: bool) -> Any:
+    """Have a node that is not one of kvstore leave, and return its response."""
+    member = _find_local_member(node)
+    for warning in _warn_of_skipped_handover(member):
+        click.echo(f"nodetool: warning: {warning}", err=True)
+    if member is None or not member.has_placement:
+        return node.execute("Leave", _CONFIRMATION_SECONDS, timeout_seconds=_CONFIRMATION_SECONDS, force=force)
+    continuation = "the decommission may continue; follow it with 'nodetool status' and 'nodetool repair_admin list'"
+    try:
+        return node.execute("Leave", handoff_timeout_seconds, timeout_seconds=_CONFIRMATION_SECONDS, force=force)
+    except KeyboardInterrupt:
+        raise InterruptedCommandError(f"interrupted; {continuation}") from None
+    except UnreachableError as error:
+        raise UnreachableError(f"{error.message}; {continuation}", is_unsent=error.is_unsent) from None
+
+
 @node_command(
     "nodetool decommission",
     "nodetool decommission --cancel",
@@ -169,7 +185,7 @@ def _follow_factor_change(node: NodeClient, options: Options, factor: int, timeo
     "-f",
     "--force",
     is_flag=True,
-    help="In kvstore, leave even if too few nodes remain. Partitions are still handed off.",
+    help="In kvstore, leave even if too few nodes remain. Under a placement, leave even if the handoff fails.",
 )
 @click.option("--cancel", is_flag=True, help="In kvstore, stop a decommission. The node takes its partitions back.")
 @_handoff_timeout_option
@@ -181,7 +197,8 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
     A kvstore node first hands off its partitions. Ctrl-C does not stop that, and running the command again shows its
     progress. The node then stops serving clients, and can only be restarted with --rejoin or an empty data directory.
 
-    Other nodes hand off no rows, so run 'nodetool repair' first. Before that, take the node out of any placement.
+    A node with a placement waits until the placement omits it, and hands its rows to their owners. If that fails, it
+    stays, and the exit status is 1. Ctrl-C does not stop it either. Other nodes hand off no rows.
     """  # noqa: DOC501 - This docstring is the --help text.
     if cancel and force:
         raise click.UsageError("--cancel and --force are mutually exclusive", click.get_current_context())
@@ -192,9 +209,7 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
             options.show({"endpoint": response.endpoint, "changed": response.changed}, text)
             return
         if node.describe_ring() is None:
-            for warning in _warn_of_skipped_handover(node):
-                click.echo(f"nodetool: warning: {warning}", err=True)
-            response = node.execute("Leave", _CONFIRMATION_SECONDS, timeout_seconds=_CONFIRMATION_SECONDS)
+            response = _leave(node, handoff_timeout_seconds, force=force)
         else:
             continuation = "the decommission continues; run the command again to follow it, or with --cancel to stop it"
             response = _follow_handoff(
@@ -341,13 +356,18 @@ def _find_unusable_stores(node: NodeClient) -> set[str]:
     }
 
 
-def _warn_of_skipped_handover(node: NodeClient) -> list[str]:
-    """Return a warning if the node has a ``Replicator``, whose handover needs gossip."""
+def _find_local_member(node: NodeClient) -> Member | None:
+    """Return the node as it sees itself, or None if it does not reply."""
     try:
         view = node.query("GetClusterView")
     except NodetoolError:  # The operation that follows reports what is wrong with the node.
-        return []
-    if not any(member.has_replicator for member in list_members(view) if member.endpoint == view.local_endpoint):
+        return None
+    return next((member for member in list_members(view) if member.endpoint == view.local_endpoint), None)
+
+
+def _warn_of_skipped_handover(member: Member | None) -> list[str]:
+    """Return a warning if the node has a ``Replicator``, whose handover needs gossip."""
+    if member is None or not member.has_replicator:
         return []
     return ["this node's Replicator now hands no rows over when it stops; rows that only its store has may be lost"]
 
@@ -386,7 +406,7 @@ def drain(options: Options, *, force: bool) -> None:
     """
     with connect(options, must_be_unique=True) as node:
         warnings = [] if force else _check_drain(node)
-        handover_warnings = _warn_of_skipped_handover(node)
+        handover_warnings = _warn_of_skipped_handover(_find_local_member(node))
         response = node.execute("Drain")
     warnings += handover_warnings
     for warning in warnings:

@@ -1,0 +1,75 @@
+"""Runs the steps by which a member leaves its cluster. All functions run on the protocol's event loop.
+
+1. A member whose attachments hold something that must not leave with it first announces the status LEAVING, and has
+   them hand that off. If one of them fails, the member returns to NORMAL, unless the leave is forced.
+2. The member announces LEFT, waits for its peers to confirm that, and ends its gossip.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from gossiper.core.model.application_states import Status
+from gossiper.core.model.effects import LeaveRequested, ShutdownRequested, StatusChangeRequested
+from gossiper.errors import GossipError, LifecycleError
+from gossiper.member.protocol.reports import LeaveReport
+from gossiper.member.threads.protocol_loop import run_on_loop
+from peerkit.logs import get_logger
+
+if TYPE_CHECKING:
+    from gossiper.member.instance import Instance
+    from gossiper.member.protocol.runner import ProtocolRunner
+
+logger = get_logger(__name__)
+
+
+async def hand_off(instance: Instance, timeout_seconds: float, *, force: bool) -> None:
+    """Run step 1, or raise ``LifecycleError``. ``timeout_seconds`` limits only the wait for the peers."""
+    runner = instance.runner
+    if not (instance.handoffs and runner.is_gossiping and runner.engine.generation):
+        return  # Step 2 reports why a member that is in no cluster cannot leave.
+    if was_normal := runner.engine.local.status == Status.NORMAL:
+        runner.execute(StatusChangeRequested(Status.LEAVING))
+    try:
+        await _wait_for_peers(runner, timeout_seconds)  # They would otherwise go on writing to this member.
+        await _run_handoffs(instance, force=force)
+    except BaseException:
+        if was_normal:
+            with suppress(GossipError):  # The member has stopped.
+                runner.execute(StatusChangeRequested(Status.NORMAL))
+        raise
+
+
+async def _run_handoffs(instance: Instance, *, force: bool) -> None:
+    for handoff in instance.handoffs:
+        problem = await run_on_loop(instance.calls.get_handler_loop(), handoff())
+        if problem and not force:
+            raise LifecycleError(f"cannot leave: {problem}. This node stays. A forced leave may lose rows")
+        if problem:
+            logger.warning("leaving by force, although rows may be lost: %s", problem)
+
+
+async def depart(runner: ProtocolRunner, timeout_seconds: float) -> LeaveReport:
+    """Run step 2, and return the peers that have confirmed it within ``timeout_seconds``."""
+    runner.execute(LeaveRequested())
+    try:
+        report = await _wait_for_peers(runner, timeout_seconds)
+    finally:
+        runner.dispatch(ShutdownRequested())
+    if runner.running:
+        await runner.end_gossip()
+    return report
+
+
+async def _wait_for_peers(runner: ProtocolRunner, timeout_seconds: float) -> LeaveReport:
+    """Wait until all live peers have confirmed the current state of this member, and return those that have."""
+    engine = runner.engine
+    version = engine.local.states_version
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_seconds):
+            while engine.split_peers_by_ack(version)[1] and runner.running:  # noqa: ASYNC110 - polls the engine
+                await asyncio.sleep(runner.config.interval_seconds / 2)
+    informed_peers, uninformed_peers = engine.split_peers_by_ack(version)
+    return LeaveReport(tuple(informed_peers), tuple(uninformed_peers))
