@@ -1,8 +1,7 @@
 """Replicates the table `notes` on SQLite or PostgreSQL: python sqlalchemy_table.py sqlite:///a.db
 
 Any program may write to the table, also with plain SQL. Every write must raise `updated_at`, the row's version in UTC,
-which PostgreSQL's now() does not ensure. Delete a row by setting `deleted`, because a repair undoes a DELETE.
-"""
+which PostgreSQL's now() does not ensure. Delete a row by setting `deleted`, because a repair undoes a DELETE."""
 
 import hashlib
 import json
@@ -15,13 +14,13 @@ from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
-from uuid import UUID, uuid4
+from uuid import UUID
 
 import click
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql, sqlite
 
-from antientropy import Replicator
+from antientropy import ConfigError, Replicator
 from gossiper import Gossiper, Tenure
 
 logger = logging.getLogger(__name__)
@@ -211,13 +210,14 @@ def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: s
             if f"{name}:decimal" in fields and declared[:3].upper() not in {"NUM", "DEC"}:  # SQLAlchemy has guessed.
                 raise ValueError(f"cannot replicate {table.name}.{name}: its type {declared} is not supported")
     replicator = Replicator(g, table.name, scan, merge, store=store, **options)
+    store += f":{options['system_table'].setdefault('id', '')}" if "system_table" in options else ""  # Its full name.
     # Each database elects one of its workers to poll. A role has at most 64 bytes.
     g.run_while_leader(f"poll-{hashlib.sha256(f'{table.name} {store}'.encode()).hexdigest()[:16]}", poll)
     return replicator
 
 
 def build_store_name(url: sa.URL) -> str:
-    """Name a database, without its password. Add an ID as `main` does, because host names can be equal."""
+    """Name a database, without its password. Host names can be equal, so a `SystemTable` adds an ID."""
     if url.get_backend_name() == "sqlite":
         return f"{socket.gethostname()}:{Path(url.database or '').resolve()}"
     host, port = str(url.query.get("host", url.host or "")), url.query.get("port", url.port or 5432)
@@ -229,16 +229,16 @@ def build_store_name(url: sa.URL) -> str:
 @click.argument("url")
 @click.option("--serve-stale", is_flag=True, help="Be ready even if the copy fails. Only for a durable database.")
 def main(url: str, *, serve_stale: bool) -> None:
-    engine = sa.create_engine(url, pool_pre_ping=True)
-    with begin_transaction(engine) as db:  # Workers that start together take turns, and read the same random ID.
+    from sqlalchemy_system_table import SystemTable  # The file beside this one. Only this function needs it.
+
+    g, engine = Gossiper("tables"), sa.create_engine(url, pool_pre_ping=True)
+    with begin_transaction(engine) as db:  # Workers that start together take turns.
         db.exec_driver_sql("BEGIN IMMEDIATE" if engine.name == "sqlite" else "SELECT pg_advisory_xact_lock(7000)")
         notes.create(db, checkfirst=True)
-        db.exec_driver_sql(f"CREATE TABLE IF NOT EXISTS store_id AS SELECT '{uuid4().hex[:8]}' AS id")
-        store = f"{build_store_name(engine.url)}:{db.scalar(sa.text('SELECT id FROM store_id'))}"
-    g, table = Gossiper("tables"), sa.Table("notes", sa.MetaData(), autoload_with=engine)  # An old table may differ.
+    store, table = build_store_name(engine.url), sa.Table("notes", sa.MetaData(), autoload_with=engine)  # As stored.
     try:
-        replicate_table(g, engine, table, store=store, serve_stale=serve_stale)
-    except ValueError as error:
+        replicate_table(g, engine, table, store=store, system_table=SystemTable(engine), serve_stale=serve_stale)
+    except (ConfigError, ValueError) as error:
         raise SystemExit(str(error)) from None
     g.start()
     print("serving", store, "at", g.endpoint, flush=True)

@@ -198,6 +198,8 @@ class RepairSchedule:
                 state.repaired_at = None
             previous = previous_ranges.get((state.keyspace, state.token_range, state.replicas))
             state.seen_at = now if previous is None else min(previous.seen_at, now)
+            if previous is not None and previous.repaired_at is not None and state.repaired_at is None:
+                state.seen_at = min(previous.repaired_at, now)  # A store was replaced. The range is due, but not late.
             if previous is not None and previous.repaired_at == state.repaired_at:
                 state.failures, state.last_error = previous.failures, previous.last_error
                 state.retry_at = min(previous.retry_at, now + RETRY_SECONDS_MAX)

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import ALL_TOKENS, TOKEN_BITS, TokenRange
-from antientropy.repair.history import fetch_peer_histories, summarize_ranges
+from antientropy.repair.history import RepairedRange, fetch_peer_histories, summarize_ranges
 from antientropy.repair.local import LocalNode
 from antientropy.repair.membership import Membership, ReplicatedRange, is_covered
 from antientropy.repair.models import RangeSummary, ReplicaDescription
@@ -56,9 +56,12 @@ async def summarize(
     node: LocalNode, keyspace: str, ranges: Sequence[ReplicatedRange], *, ask_peers: bool
 ) -> list[RangeSummary]:
     """Report when each of ``ranges`` was last repaired with all of its replicas, or raise ``StoreError``."""
-    entries, unreachable_peers = list(node.history.ranges(keyspace)), frozenset[str]()
+    entries, unreachable_peers, store_ids = list[RepairedRange](), frozenset[str](), dict[str, int]()
     if ask_peers:
-        peer_entries, unreachable_peers = await fetch_peer_histories(node.transport, node.membership, keyspace, ranges)
-        entries += peer_entries
+        entries, unreachable_peers, store_ids = await fetch_peer_histories(
+            node.transport, node.membership, keyspace, ranges, cluster=node.cluster
+        )
+    store_ids[node.membership.local_endpoint] = node.hash_store_id(keyspace)
+    entries = [entry for entry in (*node.history.ranges(keyspace), *entries) if entry.is_valid_for(store_ids)]
     watermarks = await in_thread(node.executor, node.watermarks[keyspace].read)
     return summarize_ranges(keyspace, ranges, entries, watermarks.purge_watermarks, unreachable_peers)

@@ -7,29 +7,39 @@ A row that is dropped too soon is lost for good. These rules hold:
 3. ``drop`` gets only the scanned rows, with their scanned versions. A later write must stay.
 4. ``drop`` is called only while the repair has this node's turn. If the ring flips back, another repair would otherwise
    find the rows here while they vanish, and drop the last other copies.
+5. A copy counts only in another store. This node and each owner must have an ID that no other node in the repair has.
+6. Just before each call of ``drop``, each owner shows that it still has the repair's turn, which a restart ends, and
+   the store that it has scanned. It also writes the rows that only its scan has shown, because a scan may lag.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
+from contextlib import aclosing
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar, cast
 
-from antientropy.core.tokens import PARTITION_RANGES, PARTITION_SHIFT, TokenRange, clip_ranges
-from antientropy.errors import StoreError
+import numpy as np
+
+from antientropy import limits
+from antientropy.core.tokens import ALL_TOKENS, PARTITION_RANGES, PARTITION_SHIFT, TokenRange, clip_ranges
+from antientropy.errors import PeerError, StoreError
 from antientropy.repair.history import hash_replica_sets, parse_repaired_ranges
 from antientropy.repair.local import LocalNode
 from antientropy.repair.rpc import codec
+from antientropy.repair.rpc.client import translate_errors
 from antientropy.v1 import repair_pb2 as pb
 
-#: The interval between the reports of a slow drop, which show the caller that this node is alive.
+Report = TypeVar("Report")
+
+#: The interval between the reports of slow work, which show the caller that this node is alive.
 _REPORT_INTERVAL_SECONDS: Final = 1.0
 
 
 async def finish(node: LocalNode, request: pb.FinishRequest) -> AsyncGenerator[pb.FinishResponse, None]:
     """Handle a Finish request of this node or of another one, and yield the totals."""
-    keyspace, response = node.resolve_keyspace(request.keyspace), pb.FinishResponse()
+    keyspace = node.resolve_keyspace(request.keyspace)
     ranges = zip(codec.read_ranges(request.strays), request.strays, strict=True)
     hashes = {piece: entry.replicas_hash for part, entry in ranges for piece in clip_ranges(PARTITION_RANGES, part)}
     owned = node.membership.ranges(keyspace)
@@ -38,49 +48,131 @@ async def finish(node: LocalNode, request: pb.FinishRequest) -> AsyncGenerator[p
     _, roots = await node.run_in_thread(node.replicas[keyspace].roots, PARTITION_RANGES)
     owned_ranges = {part.token_range for part in owned}
     total = sum(root.count for part, root in zip(PARTITION_RANGES, roots, strict=True) if part not in owned_ranges)
-    task = asyncio.create_task(_drop(node, keyspace, request.turn, hashes, response), name="antientropy drop")
+    response = (handoff := _Handoff(node, request)).response
+    reports = _report_during(node, handoff.run(hashes), lambda: pb.FinishResponse(dropped_count=response.dropped_count))
     try:
-        interval_seconds = min(_REPORT_INTERVAL_SECONDS, node.config.rpc_timeout_seconds / 4)
-        while not (await asyncio.wait({task}, timeout=interval_seconds))[0]:
-            yield pb.FinishResponse(dropped_count=response.dropped_count)
-        task.result()
+        async with aclosing(reports):
+            async for report in reports:
+                yield report
         yield response
     finally:
         node.metrics.set("antientropy_stray_rows", max(0, total - response.dropped_count), keyspace=keyspace)
+
+
+async def keep(node: LocalNode, request: pb.KeepRequest) -> AsyncGenerator[pb.KeepResponse, None]:
+    """Handle a Keep request, which is the owner's side of rule 6."""
+    keyspace = node.resolve_keyspace(request.keyspace)
+    tokens = codec.decode_tokens(request.tokens, ALL_TOKENS).tolist() if request.tokens else []
+    node.turns.check_turn(keyspace, request.turn)
+    async with aclosing(_report_during(node, node.replicas[keyspace].keep(tokens), pb.KeepResponse)) as reports:
+        async for report in reports:
+            yield report
+    node.turns.check_turn(keyspace, request.turn)
+    yield pb.KeepResponse(is_kept=True)
+
+
+async def _report_during(
+    node: LocalNode, work: Coroutine[None, None, None], build_report: Callable[[], Report]
+) -> AsyncGenerator[Report, None]:
+    """Run ``work``, and yield a report at intervals until it has finished. Closing the generator cancels it."""
+    task = asyncio.create_task(work, name="antientropy handoff")
+    try:
+        interval_seconds = min(_REPORT_INTERVAL_SECONDS, node.config.rpc_timeout_seconds / 4)
+        while not (await asyncio.wait({task}, timeout=interval_seconds))[0]:
+            yield build_report()
+        task.result()
+    finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def _drop(
-    node: LocalNode, keyspace: str, turn: int, hashes: dict[TokenRange, int], response: pb.FinishResponse
-) -> None:
-    """Apply the rules to ranges of at most one partition, and fill ``response``."""
-    replica, error = node.replicas[keyspace], ""
-    _, roots = await node.run_in_thread(replica.roots, list(hashes))
-    response.stray_count = sum(root.count for root in roots)
-    for (token_range, replicas_hash), root in zip(hashes.items(), roots, strict=True):
-        if not (root.count and replicas_hash):
-            continue
-        partition = token_range.first >> PARTITION_SHIFT
-        if fault := error or _describe_change(node, keyspace, token_range, replicas_hash):
-            response.faults[partition] = fault
-            continue
-        if token_range == PARTITION_RANGES[partition]:
-            response.handed_off += bytes([partition])
+class _Handoff:
+    """Applies the rules to the stray rows of one Finish request, and fills ``response``."""
+
+    def __init__(self, node: LocalNode, request: pb.FinishRequest) -> None:
+        self.response: Final = pb.FinishResponse()
+        self._node, self._request, self._replica = node, request, node.replicas[request.keyspace]
+        self._failed_owners: dict[str, PeerError] = {}
+        """The owners that have failed rule 6. They are not called again, because each call may take a timeout."""
+
+    async def run(self, hashes: dict[TokenRange, int]) -> None:
+        """Hand off ranges of at most one partition, each of which has the hash of its owners if it is settled."""
+        response, store_fault = self.response, ""
+        _, roots = await self._node.run_in_thread(self._replica.roots, list(hashes))
+        response.stray_count = sum(root.count for root in roots)
+        for (token_range, replicas_hash), root in zip(hashes.items(), roots, strict=True):
+            if not (root.count and replicas_hash):
+                continue
+            partition = token_range.first >> PARTITION_SHIFT
+            try:
+                if fault := store_fault or await self._hand_off(token_range, replicas_hash):
+                    response.faults[partition] = fault
+                    continue
+            except StoreError as error:
+                response.faults[partition] = store_fault = f"could not drop its rows: {error}"
+            if token_range == PARTITION_RANGES[partition]:
+                response.handed_off += bytes([partition])
+
+    async def _hand_off(self, token_range: TokenRange, replicas_hash: int) -> str:
+        """Drop the rows of a settled range, or return the reason why they must stay."""
+        node, keyspace, local_endpoint = self._node, self._request.keyspace, self._node.membership.local_endpoint
+        owners = node.membership.find_replicas(keyspace, token_range.first)
+        if codec.hash_replicas(owners) != replicas_hash or local_endpoint in owners:
+            return "keeps its rows, because the owners have changed during the repair; run the repair again"
+        if down := [owner for owner in owners if not node.membership.is_alive(owner)]:
+            return f"keeps its rows, because {down[0]} has gone down; start it and run the repair again"
+        if not self._replica.can_drop:
+            return ""
+        if doubt := _describe_doubt(self._request.store_ids, [local_endpoint, *owners]):
+            return f"keeps its rows, because {doubt}"
+        check_turn = partial(node.turns.check_turn, keyspace, self._request.turn)
         try:
-            count = await replica.drop(token_range, partial(node.turns.check_turn, keyspace, turn))
-        except StoreError as failure:
-            response.faults[partition] = error = f"could not drop its rows: {failure}"
-        else:
-            response.dropped_count += count
-            response.stray_count -= count
+            if node.keeps_stray_rows:
+                await self._check_owners(owners, ())
+                return ""
+            count = await self._replica.drop(token_range, check_turn, partial(self._check_owners, owners))
+        except PeerError as error:
+            return f"keeps its rows, because {error.endpoint} {error.detail}"
+        self.response.dropped_count += count
+        self.response.stray_count -= count
+        return ""
+
+    async def _check_owners(self, owners: Sequence[str], tokens: Sequence[int]) -> None:
+        """Apply rule 6, or raise ``PeerError``."""
+        request = pb.KeepRequest(keyspace=self._request.keyspace, turn=self._request.turn)
+        request.tokens = codec.encode_tokens(np.array(tokens, np.uint64))
+        if self._failed_owners.keys().isdisjoint(owners):
+            await asyncio.gather(*(self._call_keep(owner, request) for owner in owners))
+        for owner in owners:
+            if owner in self._failed_owners:
+                raise self._failed_owners[owner]
+
+    async def _call_keep(self, owner: str, request: pb.KeepRequest) -> None:
+        connection, reply = self._node.transport.connect(owner), pb.KeepResponse()
+        replies = connection.response_stream(
+            "Keep", request, limits.REPAIR_SECONDS_MAX, self._node.config.rpc_timeout_seconds
+        )
+        self.response.call_count += 1
+        try:
+            with translate_errors(owner):
+                async with aclosing(replies):
+                    async for message in replies:
+                        reply = cast("pb.KeepResponse", message)
+        except PeerError as error:
+            self._failed_owners[owner] = error
+        self.response.call_bytes += request.ByteSize() + reply.ByteSize()
+        if not reply.is_kept:
+            self._failed_owners.setdefault(owner, PeerError(owner, "has not confirmed that it has them"))
 
 
-def _describe_change(node: LocalNode, keyspace: str, token_range: TokenRange, replicas_hash: int) -> str:
-    """Return the reason if rule 2 does not hold."""
-    owners = node.membership.find_replicas(keyspace, token_range.first)
-    if codec.hash_replicas(owners) != replicas_hash or node.membership.local_endpoint in owners:
-        return "keeps its rows, because the owners have changed during the repair; run the repair again"
-    if down := [owner for owner in owners if not node.membership.is_alive(owner)]:
-        return f"keeps its rows, because {down[0]} has gone down; start it and run the repair again"
+def _describe_doubt(store_ids: Mapping[str, int], endpoints: Sequence[str]) -> str:
+    """Return the reason if rule 5 does not hold for one of ``endpoints``."""
+    for endpoint in endpoints:
+        if not (store_id := store_ids.get(endpoint)):
+            return f"the store of {endpoint} has no ID; give it a system_table, after an upgrade if it runs 0.4.0"
+        if len(sharing := sorted(other for other, other_id in store_ids.items() if other_id == store_id)) > 1:
+            return (
+                f"{sharing[0]} and {sharing[1]} have the same store ID; run only one node on each database, and if one "
+                "database is a copy of the other, delete the entry 'id' from its system table"
+            )
     return ""

@@ -5,7 +5,8 @@ operators and by the scheduler, which treats a missing entry as "not repaired ye
 safe, and a full disk or a corrupt file never prevents a repair from running.
 
 Without a placement, a node records only the ranges that it coordinated. To find out when a range was last repaired, the
-histories of all of its replicas must be combined.
+histories of all of its replicas must be combined. An entry counts only while each replica has the store that it had in
+that repair, so an empty replacement inherits nothing from its address.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import json
 import math
 from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from heapq import heappop, heappush
@@ -28,7 +29,7 @@ from numpy.typing import NDArray
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange, overlapping_partitions, subtract
 from antientropy.errors import PeerMessageError
-from antientropy.limits import HISTORY_LINES_MAX, HISTORY_REPAIRS_MAX, REPAIRED_RANGES_MAX
+from antientropy.limits import HISTORY_LINES_MAX, HISTORY_REPAIRS_MAX, REPAIRED_RANGES_MAX, REPLICAS_MAX
 from antientropy.repair.membership import Membership, ReplicatedRange
 from antientropy.repair.models import RangeSummary, RepairInfo, RepairState, RepairStatistics
 from antientropy.repair.rpc import codec
@@ -57,6 +58,13 @@ class RepairedRange:
     """The start time of the repair, in seconds since the epoch."""
     differences: int
     """The number of differing rows that the repair found."""
+    store_ids: tuple[int, ...] = ()
+    """The hash of the ID of each replica's store, or 0 if it had none. If this is empty, none had one."""
+
+    def is_valid_for(self, store_ids: Mapping[str, int]) -> bool:
+        """Return False if one of the replicas in ``store_ids`` now has another store."""
+        recorded = dict(zip(self.replicas, self.store_ids, strict=False))
+        return all(store_ids[each] == recorded.get(each, 0) for each in self.replicas if each in store_ids)
 
 
 class RepairHistory:
@@ -134,7 +142,7 @@ class RepairHistory:
         if "session" in entry:
             self._repairs.append(_parse_repair(entry))
         else:
-            self._put_range(entry["keyspace"], _parse_range(entry["repaired"]))
+            self._put_range(entry["keyspace"], _parse_range(entry))
 
     def _append(self, line: str) -> None:
         if self._path is None:
@@ -227,11 +235,15 @@ def _parse_repair(entry: dict[str, Any]) -> RepairInfo:
 
 def _format_range(keyspace: str, entry: RepairedRange) -> str:
     fields = {"token_range": entry.token_range, "replicas": entry.replicas, "repaired_at": entry.repaired_at}
-    return _format_line({"keyspace": keyspace, "repaired": fields | {"differences": entry.differences}})
+    line = {"keyspace": keyspace, "repaired": fields | {"differences": entry.differences}}
+    # 0.4.0 discards a line with another key in "repaired".
+    return _format_line(line | {"store_ids": entry.store_ids} if any(entry.store_ids) else line)
 
 
-def _parse_range(fields: dict[str, Any]) -> RepairedRange:
+def _parse_range(line: dict[str, Any]) -> RepairedRange:
+    fields = line["repaired"]
     return RepairedRange(
+        store_ids=tuple(line.get("store_ids", ())),
         token_range=TokenRange(fields["token_range"]["first"], fields["token_range"]["last"]),
         replicas=tuple(fields["replicas"]),
         repaired_at=fields["repaired_at"],
@@ -312,35 +324,43 @@ def build_history_response(repaired_ranges: Iterable[RepairedRange]) -> pb.Recal
             replicas_hash=codec.hash_replicas(entry.replicas),
             repaired_at=entry.repaired_at,
             differences=entry.differences,
+            store_ids=entry.store_ids if any(entry.store_ids) else (),
         )
         codec.write_range(message, entry.token_range)
     return response
 
 
 async def fetch_peer_histories(
-    transport: PeerTransport, membership: Membership, keyspace: str, ranges: Sequence[ReplicatedRange] | None = None
-) -> tuple[list[RepairedRange], frozenset[str]]:
+    transport: PeerTransport,
+    membership: Membership,
+    keyspace: str,
+    ranges: Sequence[ReplicatedRange] | None = None,
+    *,
+    cluster: int = 0,
+) -> tuple[list[RepairedRange], frozenset[str], dict[str, int]]:
     """Fetch the histories of all other replicas of ``ranges``, or by default of the local ranges.
 
     Returns:
-        The history entries, and the endpoints of the replicas that are down or did not respond.
+        The history entries, the endpoints of the replicas that are down or did not respond, and the hash of the current
+        store ID of each other replica.
     """
     ranges = membership.ranges(keyspace) if ranges is None else ranges
     peers = {endpoint for part in ranges for endpoint in part.replicas} - {membership.local_endpoint}
-    live_peers, entries = sorted(filter(membership.is_alive, peers)), []
-    request, replicas_by_hash = pb.RecallRequest(keyspace=keyspace), hash_replica_sets(ranges)
+    live_peers, entries, store_ids = sorted(filter(membership.is_alive, peers)), [], {}
+    request, replicas_by_hash = pb.RecallRequest(keyspace=keyspace, cluster=cluster), hash_replica_sets(ranges)
     responses = await asyncio.gather(*(recall(transport, endpoint, request) for endpoint in live_peers))
     for endpoint, response in zip(live_peers, responses, strict=True):
         if response is not None:
             with suppress(PeerMessageError):
                 entries += parse_repaired_ranges(response.ranges, replicas_by_hash)
+                store_ids[endpoint] = response.store_id
                 peers.remove(endpoint)
-    return entries, frozenset(peers)
+    return entries, frozenset(peers), store_ids
 
 
 async def recall(transport: PeerTransport, endpoint: str, request: pb.RecallRequest) -> pb.RecallResponse | None:
     """Return the response of a peer, or None if it does not reply in time."""
-    (named := pb.RecallRequest(callee=codec.hash_callee(endpoint))).MergeFrom(request)
+    (named := pb.RecallRequest(callee=codec.hash_name(endpoint))).MergeFrom(request)
     try:
         response = await transport.connect(endpoint).unary("Recall", named, FETCH_TIMEOUT_SECONDS)
     except CallError as error:
@@ -368,6 +388,7 @@ def parse_repaired_ranges(
             replicas=replicas_by_hash[entry.replicas_hash],
             repaired_at=entry.repaired_at,
             differences=entry.differences,
+            store_ids=tuple(entry.store_ids[:REPLICAS_MAX]),
         )
         for entry in entries
         if entry.replicas_hash in replicas_by_hash

@@ -24,9 +24,12 @@ from typing import Any, Final
 from antientropy import limits
 from antientropy.core.hashing import token_of
 from antientropy.core.tokens import PARTITION_SHIFT
-from antientropy.errors import ScanError, StoreError
-from antientropy.limits import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, VERSION_MAX
+from antientropy.errors import ConfigError, ScanError, StoreError
+from antientropy.limits import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, VERSION_MAX
+from antientropy.replicas.key_type import KeyType, count_class_call
 from antientropy.replicas.spool import Columns, SpoolRow
+from antientropy.replicas.system_table import SystemTable, check_system_table, read_store_id
+from antientropy.stores.base import check_value_limit
 from antientropy.stores.threads import run_blocking
 from peerkit.logs import get_logger
 from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, shield_quietly
@@ -58,6 +61,13 @@ def _encode_field(field: object) -> bytes:
     if type(field) is int:
         return b"i%d" % field
     raise TypeError(f"keys and values must be str, bytes or int, got {type(field).__name__}")
+
+
+def _encode_key(key: object) -> bytes:
+    """Return the encoding of a key that a repair can move, or raise ``TypeError`` or ``ValueError``."""
+    if len(encoded := _encode_field(key)) > KEY_BYTES_MAX:
+        raise ValueError(f"key too long: expected at most {KEY_BYTES_MAX - 1} bytes, got {len(encoded) - 1:,}")
+    return encoded
 
 
 def decode_field(data: bytes) -> str | bytes | int | None:
@@ -130,9 +140,6 @@ class ApplicationStore:
     deletion. A version is an ``int`` from 0 to 2**64 - 1, and the highest wins. Plain functions run in worker threads,
     and async ones on the event loop of the service.
 
-    **Each endpoint needs a store of its own.** Two endpoints on one database lose rows, because one of them finds its
-    rows on the other, and drops them for both.
-
     Args:
         scan: A function that returns or yields every row once, including the deletions, whichever partition it is in.
         merge: A function that receives a list of rows. It must store each one whose version is higher than the stored
@@ -140,10 +147,16 @@ class ApplicationStore:
         drop: A function that receives a list of rows that this node does not own, and that a repair has just found on
             all of their owners. It removes each one whose version is still the stored one, must compare the
             versions atomically, and must commit before it returns. Without it, the rows stay, and each repair compares
-            them again.
+            them again. With it, all keys must have the same type.
+        system_table: A small mapping of strings in the same database as the rows, which ``drop`` needs. It keeps the
+            store's ID, the name of its cluster and the type of its keys. Only its plain method
+            ``setdefault(key, value)`` is called, from any thread, and it must be atomic. A dict store passes ``{}``.
+        value_bytes_max: The size that each value must stay below, in bytes, up to 3 MiB. Use the same on all nodes.
 
     Raises:
-        TypeError: An argument is not a function, or ``merge`` or ``drop`` is a generator.
+        TypeError: An argument has the wrong type, ``merge`` or ``drop`` is a generator, or ``drop`` has no
+            ``system_table``.
+        ValueError: ``value_bytes_max`` is out of range.
 
     Example:
         >>> from antientropy import ApplicationStore
@@ -152,25 +165,64 @@ class ApplicationStore:
         True
     """
 
-    def __init__(self, scan: ScanFunction, merge: MergeFunction, *, drop: MergeFunction | None = None) -> None:
+    def __init__(
+        self,
+        scan: ScanFunction,
+        merge: MergeFunction,
+        *,
+        drop: MergeFunction | None = None,
+        system_table: SystemTable | None = None,
+        value_bytes_max: int = VALUE_BYTES_MAX,
+    ) -> None:
         self._functions: dict[str, Any] = {"scan": scan, "merge": merge} | ({} if drop is None else {"drop": drop})
         for name, function in self._functions.items():
             if not callable(function):
                 raise TypeError(f"{name} must be a function, got {function!r}")
             if name != "scan" and (inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function)):
                 raise TypeError(f"{name} must not be a generator, because nothing would run it")
+        check_system_table(system_table)
+        if drop is not None and system_table is None:
+            raise TypeError(
+                "drop needs system_table, which tells this store from the others: pass a mapping of strings that is "
+                "kept in the same database as the rows, or system_table={} if the rows are in a dict"
+            )
+        self._system_table, self._value_bytes_max = system_table, check_value_limit(value_bytes_max)
+        self._key_type = None if drop is None or system_table is None else KeyType(system_table)
+        vars(self)["partition_of"] = self._find_partition  # The static method cannot know its store.
+
+    def _find_partition(self, key: str | bytes | int) -> int:
+        encoded = _encode_key(key)
+        if self._key_type is not None:
+            self._key_type.check_named_key(encoded)
+        return token_of(encoded) >> PARTITION_SHIFT
 
     @staticmethod
     def partition_of(key: str | bytes | int) -> int:
         """Find the partition of a key. The keys ``"1"``, ``b"1"`` and ``1`` differ, and so may their partitions.
+
+        Call this on the store, and not on the class, so that it can check the type of the key.
 
         Args:
             key: The key.
 
         Returns:
             A number from 0 to 255.
+
+        Raises:
+            TypeError: The store has ``drop``, and its other keys have another type.
+            ValueError: The key has more than 502 bytes, so no repair could move its row.
         """
-        return token_of(_encode_field(key)) >> PARTITION_SHIFT
+        count_class_call(encoded := _encode_key(key))
+        return token_of(encoded) >> PARTITION_SHIFT
+
+
+def claim_store(store: ApplicationStore, keyspace: str, cluster_name: str) -> str:
+    """Return the ID of a store, or an empty string. Raise ``ConfigError`` if it is another cluster's. This blocks."""
+    table, key_type = store._system_table, store._key_type  # noqa: SLF001 - they are not public
+    store_id = "" if table is None else read_store_id(table, cluster_name)
+    if key_type is not None:
+        key_type.bind(keyspace)
+    return store_id
 
 
 def reject_async_functions(store: ApplicationStore, needed: str) -> None:
@@ -183,8 +235,13 @@ def reject_async_functions(store: ApplicationStore, needed: str) -> None:
 class StoreAdapter:
     """Calls the functions of one keyspace, from one start of a service to its stop. Use it from one event loop."""
 
-    def __init__(self, keyspace: str, store: ApplicationStore, get_endpoint: Callable[[], str] = str) -> None:
+    def __init__(
+        self, keyspace: str, store: ApplicationStore, get_endpoint: Callable[[], str] = str, cluster_name: str = ""
+    ) -> None:
         self.keyspace: Final = keyspace
+        self._claim = partial(claim_store, store, keyspace, cluster_name)
+        self.has_system_table: Final = store._system_table is not None  # noqa: SLF001 - as below
+        self.key_type, self.value_bytes_max = store._key_type, store._value_bytes_max  # noqa: SLF001 - as below
         self._functions = store._functions  # noqa: SLF001 - they are not public
         self._get_endpoint = get_endpoint
         self.can_drop: Final = "drop" in self._functions
@@ -193,12 +250,27 @@ class StoreAdapter:
         self._write_task: asyncio.Task[BaseException | None] | None = None
         self._is_stopped = False
 
+    async def read_store_id(self) -> str:
+        """Return the current ID of the store, which is empty without a system table, or raise ``StoreError``."""
+        if not self.has_system_table:
+            return ""
+        try:
+            async with asyncio.timeout(limits.NO_PROGRESS_SECONDS_MAX):
+                return await run_blocking(self._claim)
+        except ConfigError as error:
+            raise ScanError(str(error)) from None
+        except Exception as error:
+            logger.exception("keyspace %s: system_table failed", self.keyspace)
+            raise ScanError(f"system_table raised {error!r:.300} {LOG_HINT}") from None
+
     async def scan(self, handle_batch: Callable[[Columns], None], count_rows: Callable[[int], None]) -> None:
         """Pass all rows to ``handle_batch`` in a worker thread, or raise ``StoreError``."""
 
         def consume(open_rows: Callable[[], Rows]) -> None:
             with closing(_iterate(open_rows)) as rows:
                 for batch in _encode_batches(rows, count_rows):
+                    if self.key_type is not None:
+                        self.key_type.check_scanned_keys(batch[0])
                     handle_batch(batch)
 
         while _running_drops and (self._get_endpoint(), self.keyspace) in _running_drops:

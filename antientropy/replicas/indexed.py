@@ -19,6 +19,7 @@ the same reason, :func:`index_all_rows` scans the token range in chunks, with a 
 from __future__ import annotations
 
 import asyncio
+import secrets
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -66,6 +67,8 @@ logger = get_logger(__name__)
 Arguments = TypeVarTuple("Arguments")
 Result = TypeVar("Result")
 Lease = AbstractAsyncContextManager[None]
+OwnerCheck = Callable[[Sequence[int]], Awaitable[None]]
+"""A coroutine function that raises an error unless all owners have the rows at the ascending tokens."""
 ThreadRunner = Callable[..., Awaitable[Any]]
 """A coroutine function that calls its first argument with the others in a worker thread."""
 
@@ -270,6 +273,8 @@ def _read_chunk(
 
 #: The metadata key under which a replica persists its hash epoch.
 EPOCH_KEY: Final = "epoch"
+#: The metadata key of the ID of a row store.
+_ID_KEY: Final = "id"
 
 
 class BaseReplica(ABC):
@@ -285,6 +290,7 @@ class BaseReplica(ABC):
 
     Attributes:
         build_progress: The completed fraction of the current or most recent index build, from 0 to 1.
+        store_id: The ID that the store had at the last :meth:`identify`, or an empty string if it has none.
     """
 
     tokens_per_pushed_chunk: ClassVar[int] = CHUNK_TOKENS
@@ -318,6 +324,7 @@ class BaseReplica(ABC):
         self._expected_count = 0
         self._closed = False
         self.build_progress = 0.0
+        self.store_id = ""
 
     @abstractmethod
     def open(self) -> None:
@@ -349,7 +356,15 @@ class BaseReplica(ABC):
     async def check(self, lease: Lease, count_rows: Callable[[int], None]) -> None:
         """Raise ``StoreError`` unless the store has the indexed rows."""
 
-    async def drop(self, token_range: TokenRange, check_turn: Callable[[], None]) -> int:  # noqa: ARG002 - none is
+    @abstractmethod
+    async def identify(self) -> None:
+        """Update ``store_id``, or raise ``StoreError``."""
+
+    async def keep(self, tokens: Sequence[int]) -> None:  # noqa: ARG002 - no row of an application is here
+        """Raise ``StoreError`` unless the store that was scanned has the rows that another node is about to drop."""
+        raise StoreError("it is a row store, which cannot take over the rows of an ApplicationStore")
+
+    async def drop(self, token_range: TokenRange, check_turn: Callable[[], None], check_owners: OwnerCheck) -> int:  # noqa: ARG002 - none is
         """Offer the rows of a range to the application for removal, and return their number."""
         return 0
 
@@ -365,6 +380,16 @@ class BaseReplica(ABC):
     def with_row_store(self) -> Replica | None:
         """This replica if it has a row store, which can be described, purged and copied between repairs."""
         return None
+
+    @property
+    def can_drop(self) -> bool:
+        """Whether :meth:`drop` removes rows."""
+        return False
+
+    @property
+    def key_type(self) -> str:
+        """The name of the type that all keys must have, or an empty string."""
+        return ""
 
     @property
     def merge_counts(self) -> MergeCounts:
@@ -682,6 +707,12 @@ class Replica(BaseReplica):
         super().close()
         with self._build_lock:
             self.store.subscribe(None)  # A concurrent open() may have subscribed again.
+
+    async def identify(self) -> None:
+        """Read the ID from the metadata. Only an empty store gets a new one, so that others keep their repair times."""
+        if not (store_id := await run_blocking(self.store.read_metadata, _ID_KEY)) and not self.store.row_count:
+            await run_blocking(self.store.write_metadata, _ID_KEY, store_id := secrets.token_bytes(8))
+        self.store_id = (store_id or b"").hex()
 
     def open_in_background(self) -> Future[None]:
         """Run :meth:`open` in the replica's worker thread.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final, cast
@@ -14,7 +14,7 @@ from antientropy.core.tokens import TokenRange
 from antientropy.errors import StoreError
 from antientropy.limits import CHUNK_TOKENS_PUSHED_TO_APPLICATION
 from antientropy.replicas.application import StoreAdapter, decode_field
-from antientropy.replicas.indexed import BaseReplica, Lease, ThreadRunner
+from antientropy.replicas.indexed import BaseReplica, Lease, OwnerCheck, ThreadRunner
 from antientropy.replicas.row_io import drop_oversized
 from antientropy.replicas.scanned_store import MERGE_ROWS_MAX, NOT_SCANNED_MESSAGE, ScannedStore
 from antientropy.replicas.spool import Spool
@@ -31,6 +31,7 @@ class ScannedReplica(BaseReplica):
     Args:
         application: The functions of the application's store.
         needs_all: Whether :meth:`check` fails for a single merged row that is missing. If False, rows may expire.
+        store_id: The ID that the store had when it was last claimed.
     """
 
     takes_turns = rejects_conflicts = True
@@ -38,12 +39,13 @@ class ScannedReplica(BaseReplica):
     tokens_per_pushed_chunk = CHUNK_TOKENS_PUSHED_TO_APPLICATION
     store: ScannedStore
 
-    def __init__(self, application: StoreAdapter, *, needs_all: bool = True) -> None:
+    def __init__(self, application: StoreAdapter, *, needs_all: bool = True, store_id: str = "") -> None:
         self.application: Final = application
         self._needs_all = needs_all
         # Nothing is purged and each scan starts at epoch 0, so no metadata needs to outlive the process.
         super().__init__(ScannedStore(application, self._record_changes), MemoryRowStore())
         self._worker = WorkerPool(1, "antientropy index")  # A worker process can exit during a scan.
+        self.store_id = self._scanned_id = store_id
 
     def open(self) -> None:
         """Raise ``StoreError`` unless there is an index."""
@@ -63,6 +65,8 @@ class ScannedReplica(BaseReplica):
         """Replace the copy and the index with the application's current rows."""
         async with lease:
             await self._install_in_worker(None)  # Two copies would take twice the memory and disk.
+            await self.identify()
+            self._scanned_id = self.store_id
             spool = await self.store.copy_rows(count_rows)
             try:
                 await self._install_in_worker(spool)
@@ -75,14 +79,30 @@ class ScannedReplica(BaseReplica):
         async with lease:
             await self.store.check_merged_rows(count_rows, needs_all=self._needs_all)
 
-    async def drop(self, token_range: TokenRange, check_turn: Callable[[], None]) -> int:
-        """Pass the scanned rows of a range to the application's ``drop``, if it has one, and return their number."""
-        if not self.application.can_drop:
-            return 0
+    async def identify(self) -> None:
+        """Read the ID from the system table. Raise ``StoreError`` if the database belongs to another cluster."""
+        self.store_id = await self.application.read_store_id()
+
+    async def keep(self, tokens: Sequence[int]) -> None:
+        """Write the rows at ``tokens`` to the store, and raise ``StoreError`` unless it is the one that was scanned."""
+        if not self.application.has_system_table:
+            raise StoreError("its store has no ID; give it a system_table")
+        await self.store.merge_again(tokens)
+        await self._check_identity()
+
+    async def _check_identity(self) -> None:
+        await self.identify()
+        if self.store_id != self._scanned_id:
+            raise StoreError("its store has been replaced during the repair; run the repair again")
+
+    async def drop(self, token_range: TokenRange, check_turn: Callable[[], None], check_owners: OwnerCheck) -> int:
+        """Pass the scanned rows of a range to the application's ``drop``, and return their number."""
         reader = self.store.read()
         tokens = [token for part in reader.digests([token_range]) for token in part.tokens.tolist()]
         batches = iter_batches(reader.batch_at, sorted(set(tokens)), MERGE_ROWS_MAX)
         while batch := await run_blocking(next, batches, None):
+            await check_owners(sorted(set(batch.headers.tokens.tolist())))
+            await self._check_identity()  # This node may have been connected to the database of an owner since.
             rows = zip(batch.keys, batch.headers.versions.tolist(), batch.values, strict=True)
             await self.application.drop(sorted(rows), check_turn)
         return len(tokens)
@@ -97,6 +117,16 @@ class ScannedReplica(BaseReplica):
     async def stop(self, grace_seconds: float) -> None:
         """Start no further ``merge`` or ``drop``, and give a running one ``grace_seconds`` to return."""
         await self.application.stop(grace_seconds)
+
+    @property
+    def can_drop(self) -> bool:
+        """Whether the application has passed ``drop``."""
+        return self.application.can_drop
+
+    @property
+    def key_type(self) -> str:
+        """The name of the type that all keys must have, or an empty string."""
+        return "" if self.application.key_type is None else self.application.key_type.name
 
     @property
     def merge_counts(self) -> MergeCounts:

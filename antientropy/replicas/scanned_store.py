@@ -30,9 +30,10 @@ from antientropy.core.copies import MergeCounts, add_tokens
 from antientropy.core.rows import Changes, RowBatch
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.errors import ScanError, StoreError
-from antientropy.limits import CHUNK_BYTES_MAX, VALUE_BYTES_MAX
+from antientropy.limits import CHUNK_BYTES_MAX
 from antientropy.replicas.application import LOG_HINT, StoreAdapter, decode_field
 from antientropy.replicas.spool import Columns, Entries, Spool, SpoolReader, to_digests
+from antientropy.stores.source import iter_batches
 from antientropy.stores.threads import run_blocking
 from peerkit.logs import get_logger
 from peerkit.text import format_count
@@ -132,10 +133,10 @@ class ScannedStore:
         listener: A function that receives the changes of each merge before a snapshot can contain them.
     """
 
-    value_bytes_max: Final = VALUE_BYTES_MAX
     interrupted_write_count: Final = 0  # No signal handler runs in the threads that write the copy.
 
     def __init__(self, application: StoreAdapter, listener: Callable[[Changes], None]) -> None:
+        self.value_bytes_max: Final = application.value_bytes_max
         self._lock = threading.RLock()
         self._listener = listener
         self._application = application
@@ -224,6 +225,22 @@ class ScannedStore:
             count_rows(len(call))
         await run_blocking(self._add_to_copy, merged, skipped)
         return len(merged)
+
+    async def merge_again(self, tokens: Sequence[int]) -> None:
+        """Pass the rows at the ascending ``tokens`` to ``merge``, unless it has got them since the scan.
+
+        A scan that lags behind its database shows rows that have been dropped, so only a write proves a copy.
+
+        Raises:
+            StoreError: ``merge`` has failed, or the copy has no row at one of the tokens.
+        """
+        reader = self.read()
+        batches = iter_batches(reader.batch_at, await run_blocking(reader.select_scanned, tokens), MERGE_ROWS_MAX)
+        while rows := await run_blocking(next, batches, None):
+            for call in _split_into_calls(rows, _sort_by_key(rows, range(len(rows)))):
+                if (error := await self._call_merge(rows, call)) is not None:
+                    logger.error("keyspace %s: merge() failed", self._application.keyspace, exc_info=error)
+                    raise StoreError(f"merge() raised {error!r:.300} {LOG_HINT}")
 
     async def _merge_halves(
         self, rows: RowBatch, skipped: SkippedRows, count_rows: Callable[[int], object]

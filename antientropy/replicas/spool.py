@@ -73,11 +73,12 @@ class Spool:
 
     Attributes:
         parts: The entries. A write replaces an array and never changes one, so a copy of the list is a snapshot.
+        sorted_bytes: The size of the first rows. Those of :meth:`put` follow them in the file.
     """
 
     def __init__(self) -> None:
         self.parts: list[Entries] = []
-        self.size_bytes = 0
+        self.size_bytes = self.sorted_bytes = 0
         self._unsorted = bytearray()
         """The added entries. One buffer grows and is sorted in place, whereas joining many would copy them."""
         self._file_lock = threading.Lock()
@@ -99,6 +100,7 @@ class Spool:
     def sort(self) -> bytes | None:
         """Make the added rows readable. Return a key that occurs twice, if there is one."""
         entries, self._unsorted = np.frombuffer(self._unsorted, np.uint64).reshape(-1, _ENTRY_COLUMNS), bytearray()
+        self.sorted_bytes = self.size_bytes
         order = np.argsort(entries[:, _TOKEN])
         for column in entries.T:
             column[:] = column[order]
@@ -182,6 +184,13 @@ class SpoolReader:
     def tombstones(self, before_version: int) -> Iterator[RowDigests]:  # noqa: ARG002 - none is listed
         """Yield no tombstone, because a copy is never purged."""
         return iter(())
+
+    def select_scanned(self, tokens: Sequence[int]) -> list[int]:
+        """Return those ascending ``tokens`` that have one of the first rows. Raise ``StoreError`` if one has no row."""
+        entries = _select_tokens(self._parts, np.array(tokens, np.uint64))
+        if len(np.unique(entries[:, _TOKEN])) < len(tokens):
+            raise StoreError("its scan lacks some of the rows")
+        return list(np.unique(entries[entries[:, _OFFSET] < self._spool.sorted_bytes, _TOKEN]).tolist())
 
     def batch_at(self, tokens: Sequence[int]) -> RowBatch:
         """Return one batch of the rows at the ascending ``tokens``."""

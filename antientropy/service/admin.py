@@ -34,6 +34,7 @@ from antientropy.repair.models import (
     ReplicaDescription,
 )
 from antientropy.repair.rpc.reports import ENUM_NUMBERS, encode_report
+from antientropy.repair.rpc.transport import CallError
 from antientropy.service.checks import check_service
 from antientropy.service.scheduler import RepairScheduler
 from antientropy.v1 import admin_pb2 as pb
@@ -71,6 +72,8 @@ async def _abort_on_error(context: Context) -> AsyncIterator[None]:
     except (RepairError, StoreError) as error:
         code = next(code for error_type, code in _STATUS_CODES if isinstance(error, error_type))
         await context.abort(code, str(error))
+    except CallError as error:
+        await context.abort(error.code, error.detail)
 
 
 class Delegate(Protocol):

@@ -44,11 +44,12 @@ from antientropy.repair.rpc import memory
 from antientropy.repair.rpc.throttle import Throttle
 from antientropy.repair.rpc.transport import ADMIN_SERVICE, GrpcPeerTransport, PeerTransport, register
 from antientropy.repair.running import RunningRepairs, finish_repair
-from antientropy.replicas.application import ApplicationStore, StoreAdapter
+from antientropy.replicas.application import ApplicationStore, StoreAdapter, claim_store
 from antientropy.replicas.indexed import BaseReplica, Replica, in_thread
 from antientropy.replicas.scanned import ScannedReplica
 from antientropy.service.admin import RepairAdmin
 from antientropy.service.checks import check_local_port, check_stores, find_contradictions, services_by_gossiper
+from antientropy.service.departure import Departure
 from antientropy.service.nodes import PLACEMENT_KEY, GossipNodes, UnmonitoredNodes
 from antientropy.stores.base import RowStore
 from antientropy.v1.admin_pb2 import RepairPart
@@ -69,17 +70,19 @@ class RepairService:
     Without a gossiper, use the service as an async context manager. Close the stores after the stop.
 
     Args:
-        stores: The :class:`ApplicationStore`, :class:`LmdbRowStore` or :class:`MemoryRowStore` of each keyspace. Each
-            endpoint needs stores of its own.
+        stores: The :class:`ApplicationStore`, :class:`LmdbRowStore` or :class:`MemoryRowStore` of each keyspace. The
+            system table of an ``ApplicationStore`` is read here, and again at each scan.
         membership: A :class:`FixedMembership`, if each of a fixed set of replicas holds all rows.
         config: The settings. If None, the defaults are used.
         placement: Instead of ``membership``, a function that returns the owners of a partition from 0 to 255, as a list
             of ``host:port`` with the primary first. It runs on the event loop, about a thousand times per repair, so it
-            must be fast. Tombstones are never purged under a placement.
+            must be fast. Tombstones are never purged under a placement. The gossiper can leave its cluster only
+            once the placement omits it, and its rows have been handed off.
         gossiper: A gossiper that has not been started. The service uses its port and its credentials, and a placement
             also uses its failure detector.
         listen: Instead of ``gossiper``, the ``host:port`` to serve. A placement must name this node in exactly this
             way. With neither argument, call :meth:`register`.
+        cluster_name: Without ``gossiper``, the name of the cluster. Nodes and databases of another one are rejected.
         transport: A replacement for the gRPC transport, for tests.
         random: The source of randomness, for tests. A gossiper reseeds it at each start.
         clock: A function that returns the current time in seconds since the epoch. By default, it is the gossiper's
@@ -92,7 +95,8 @@ class RepairService:
 
     Raises:
         TypeError: An argument has the wrong type, or a function is async although the gossiper is blocking.
-        ConfigError: The arguments contradict each other, or the secret or the certificate cannot be loaded.
+        ConfigError: The arguments contradict each other, a database belongs to another cluster, or the secret or the
+            certificate cannot be loaded.
         LifecycleError: The gossiper has already been started.
 
     Example:
@@ -115,6 +119,7 @@ class RepairService:
         placement: PlacementFunction | None = None,
         gossiper: AsyncGossiper | Gossiper | None = None,
         listen: str | None = None,
+        cluster_name: str = "",
         transport: PeerTransport | None = None,
         random: Random | None = None,
         clock: Callable[[], float] | None = None,
@@ -126,6 +131,7 @@ class RepairService:
         check_type("config", config, RepairConfig)
         check_type("gossiper", gossiper, Gossiper | AsyncGossiper | None)
         check_type("listen", listen, str | None)
+        check_type("cluster_name", cluster_name, str)
         check_type("transport", transport, PeerTransport | None)
         check_type("random", random, Random | None)  # noqa: S311 - this only names the class
         for name, function in ("placement", placement), ("clock", clock), ("get_credentials", get_credentials):
@@ -135,6 +141,14 @@ class RepairService:
             raise ConfigError(problems)
         if gossiper is not None and (transport or get_credentials):
             raise ConfigError(["the service uses the port of its gossiper, so omit transport and get_credentials"])
+        self._cluster_name: Final = cluster_name if gossiper is None else gossiper.config.cluster_name
+        if cluster_name not in {"", self._cluster_name}:
+            raise ConfigError(["the service belongs to the cluster of its gossiper, so omit cluster_name"])
+        self._store_ids = {
+            keyspace: claim_store(store, keyspace, self._cluster_name)
+            for keyspace, store in stores.items()
+            if isinstance(store, ApplicationStore)
+        }
         if placement is not None and gossiper is not None:
             membership = Placement(placement, nodes := GossipNodes(gossiper), nodes.list_placed_members)
             gossiper.add_metadata({PLACEMENT_KEY: "1"})
@@ -190,6 +204,8 @@ class RepairService:
             random=self.random,
             clock=self.clock,
             metrics=self.metrics,
+            cluster_name=self._cluster_name,
+            get_host_id=lambda: "" if self._gossiper is None else self._gossiper.host_id,
         )
         self.peer_service, self._running = PeerService(self.node), RunningRepairs(self.node)
         self._maintenance = Maintenance(self.node, self._running.is_repairing)
@@ -197,8 +213,8 @@ class RepairService:
     def _create_replica(self, keyspace: str) -> BaseReplica:
         store, needs_all_rows = self._stores[keyspace]
         if isinstance(store, ApplicationStore):
-            application = StoreAdapter(keyspace, store, lambda: self.membership.local_endpoint)
-            return ScannedReplica(application, needs_all=needs_all_rows)
+            application = StoreAdapter(keyspace, store, lambda: self.membership.local_endpoint, self._cluster_name)
+            return ScannedReplica(application, needs_all=needs_all_rows, store_id=self._store_ids.get(keyspace, ""))
         return store if isinstance(store, BaseReplica) else Replica(store)
 
     def register(self, server: grpc.aio.Server) -> None:
@@ -234,6 +250,9 @@ class RepairService:
             raise LifecycleError("repair needs a member with the gRPC transport or a MemoryTransport")
         await self._start_node()
         remove_metrics = member.metrics.add_source(self.metrics.samples, TEXTS)
+        departure = Departure(self)
+        if self.membership.allows_stray_rows:
+            member.environment.handoffs.append(departure.hand_off)
         try:
             if self._resumes_scheduler:
                 await self.scheduler.start()
@@ -242,6 +261,7 @@ class RepairService:
             remove_metrics()
             self._resumes_scheduler = self.scheduler is not None and self.scheduler.is_running
             await self.stop()
+            await departure.stop()
 
     async def start(self) -> None:
         """Serve ``listen`` if it is set, and start the background tasks, so that repairs can run. This is idempotent.
@@ -412,7 +432,9 @@ class RepairService:
         primaries = list_primaries(ranges, options.datacenters, self.membership)
         if len(primaries) == 1 and primaries[0] != self.membership.local_endpoint:
             # Every other node would compare nothing. All take over, because the next may not have noticed the crash.
-            _, unreachable = await fetch_peer_histories(self.node.transport, self.membership, keyspace)
+            _, unreachable, _ = await fetch_peer_histories(
+                self.node.transport, self.membership, keyspace, cluster=self.node.cluster
+            )
             return replace(options, primary_only=primaries[0] not in unreachable)
         return options
 
@@ -435,6 +457,7 @@ class RepairService:
         """Repair the requested ranges that this node holds, for another node. Without ``part``, run all steps."""
         self.node.get_replica(keyspace)
         self.check_started()
+        self.node.check_cluster(part.cluster if part else 0)
         ranges = select_part(self.membership, keyspace, options, part or RepairPart())
         return self._running.follow(keyspace, ranges, options, REPAIR_SECONDS_MAX, part)
 

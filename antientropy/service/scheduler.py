@@ -261,7 +261,7 @@ class RepairScheduler:
         ring_hash = hash_replicas([str([part.replicas for part in ring])])
         if self.is_active:
             node.scheduled_rings[keyspace] = ring_hash
-        request = RecallRequest(keyspace=keyspace, omits_ranges=True)
+        request = RecallRequest(keyspace=keyspace, omits_ranges=True, cluster=node.cluster)
         for endpoint in filter(self._membership.is_alive, sorted(other for other in nodes if other < local_endpoint)):
             if (
                 response := await recall(node.transport, endpoint, request)

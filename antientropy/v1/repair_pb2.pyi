@@ -65,6 +65,7 @@ class ScanRequest(_message.Message):
     TURN_FOR_FIELD_NUMBER: _builtins.int
     HELD_TURN_FIELD_NUMBER: _builtins.int
     CALLEE_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     scan: _builtins.int
     """The ID of the scan. Repeating the request renews the scan's lease, without which its copy of the rows is deleted."""
@@ -78,6 +79,8 @@ class ScanRequest(_message.Message):
     """The CRC-32 of the endpoint that the caller has dialed. A node with another name rejects the request, unless this
     is 0.
     """
+    cluster: _builtins.int
+    """The CRC-32 of the name of the caller's cluster, or 0 if it has none. A node of another cluster rejects the request."""
     def __init__(
         self,
         *,
@@ -87,10 +90,11 @@ class ScanRequest(_message.Message):
         turn_for: _builtins.str = ...,
         held_turn: _builtins.int = ...,
         callee: _builtins.int = ...,
+        cluster: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["callee", b"callee", "held_turn", b"held_turn", "is_check", b"is_check", "keyspace", b"keyspace", "scan", b"scan", "turn_for", b"turn_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["callee", b"callee", "cluster", b"cluster", "held_turn", b"held_turn", "is_check", b"is_check", "keyspace", b"keyspace", "scan", b"scan", "turn_for", b"turn_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -105,6 +109,7 @@ class ScanResponse(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     IS_UNREADABLE_FIELD_NUMBER: _builtins.int
+    KEY_TYPE_FIELD_NUMBER: _builtins.int
     rows_read: _builtins.int
     is_finished: _builtins.bool
     error: _builtins.str
@@ -113,6 +118,8 @@ class ScanResponse(_message.Message):
     """The coordinator of the repair whose turn this scan is waiting for, or empty."""
     is_unreadable: _builtins.bool
     """Whether the application's own scan has caused the error."""
+    key_type: _builtins.str
+    """"str", "bytes" or "int" after a scan of a store that drops rows, or empty if the type of its keys is not known."""
     def __init__(
         self,
         *,
@@ -121,10 +128,11 @@ class ScanResponse(_message.Message):
         error: _builtins.str = ...,
         waits_for: _builtins.str = ...,
         is_unreadable: _builtins.bool | None = ...,
+        key_type: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_is_unreadable", b"_is_unreadable", "is_unreadable", b"is_unreadable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_unreadable", b"_is_unreadable", "error", b"error", "is_finished", b"is_finished", "is_unreadable", b"is_unreadable", "rows_read", b"rows_read", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_unreadable", b"_is_unreadable", "error", b"error", "is_finished", b"is_finished", "is_unreadable", b"is_unreadable", "key_type", b"key_type", "rows_read", b"rows_read", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__is_unreadable: _TypeAlias = _typing.Literal["is_unreadable"]  # noqa: Y015
     _WhichOneofArgType__is_unreadable: _TypeAlias = _typing.Literal["_is_unreadable", b"_is_unreadable"]  # noqa: Y015
@@ -179,6 +187,7 @@ class ValidateRequest(_message.Message):
     REPAIRED_VERSION_FIELD_NUMBER: _builtins.int
     RANGES_FIELD_NUMBER: _builtins.int
     CALLEE_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     coordinator: _builtins.str
     """The endpoint of the coordinator, which must be a replica of each range."""
@@ -192,7 +201,8 @@ class ValidateRequest(_message.Message):
     zeros, so 0 is empty.
     """
     callee: _builtins.int
-    """As in ScanRequest."""
+    """Both are as in ScanRequest."""
+    cluster: _builtins.int
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValidateRequest.Range]:
         """At most 4,096 disjoint ranges in ascending order."""
@@ -207,10 +217,11 @@ class ValidateRequest(_message.Message):
         repaired_version: _builtins.bytes = ...,
         ranges: _abc.Iterable[Global___ValidateRequest.Range] | None = ...,
         callee: _builtins.int = ...,
+        cluster: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["callee", b"callee", "coordinator", b"coordinator", "hash_scheme", b"hash_scheme", "keyspace", b"keyspace", "ranges", b"ranges", "repair", b"repair", "repaired_version", b"repaired_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["callee", b"callee", "cluster", b"cluster", "coordinator", b"coordinator", "hash_scheme", b"hash_scheme", "keyspace", b"keyspace", "ranges", b"ranges", "repair", b"repair", "repaired_version", b"repaired_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -271,8 +282,11 @@ class ValidateResponse(_message.Message):
     RANGES_FIELD_NUMBER: _builtins.int
     WATERMARKS_FIELD_NUMBER: _builtins.int
     TAKES_PARTS_FIELD_NUMBER: _builtins.int
+    STORE_ID_FIELD_NUMBER: _builtins.int
     takes_parts: _builtins.bool
     """Whether the participant has a placement, and can coordinate a part of the repair under the caller's turn."""
+    store_id: _builtins.int
+    """A hash of the ID of the participant's store, or 0 if it has none."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValidateResponse.Range]:
         """One entry for each range of the request."""
@@ -287,10 +301,11 @@ class ValidateResponse(_message.Message):
         ranges: _abc.Iterable[Global___ValidateResponse.Range] | None = ...,
         watermarks: Global___Watermarks | None = ...,
         takes_parts: _builtins.bool = ...,
+        store_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["watermarks", b"watermarks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges", "takes_parts", b"takes_parts", "watermarks", b"watermarks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges", "store_id", b"store_id", "takes_parts", b"takes_parts", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -383,6 +398,7 @@ class CompareRequest(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     PREVIEW_FIELD_NUMBER: _builtins.int
     GAPS_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """The session ID. The coordinator chooses one that is greater than its earlier ones. It is never 0."""
     sequence: _builtins.int
@@ -412,6 +428,8 @@ class CompareRequest(_message.Message):
     """The partitions within the range that are not part of the session, as a little-endian bit mask of at most 32 bytes.
     Nothing in a gap is leased, compared or streamed, and `watermarks` has no entries for it.
     """
+    cluster: _builtins.int
+    """As in ScanRequest."""
     @_builtins.property
     def watermarks(self) -> Global___Watermarks:
         """The combined watermarks of all replicas in the session. Tombstones below the purge watermarks are excluded."""
@@ -432,10 +450,11 @@ class CompareRequest(_message.Message):
         owner: _builtins.str = ...,
         preview: _builtins.bool = ...,
         gaps: _builtins.bytes = ...,
+        cluster: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["watermarks", b"watermarks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "gaps", b"gaps", "hash_scheme", b"hash_scheme", "keep_open", b"keep_open", "keyspace", b"keyspace", "owner", b"owner", "preview", b"preview", "root_digest", b"root_digest", "row_count", b"row_count", "sequence", b"sequence", "session", b"session", "tokens_after", b"tokens_after", "watermarks", b"watermarks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "first_token", b"first_token", "gaps", b"gaps", "hash_scheme", b"hash_scheme", "keep_open", b"keep_open", "keyspace", b"keyspace", "owner", b"owner", "preview", b"preview", "root_digest", b"root_digest", "row_count", b"row_count", "sequence", b"sequence", "session", b"session", "tokens_after", b"tokens_after", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -863,9 +882,12 @@ class CopyRequest(_message.Message):
     RECEIVER_FIELD_NUMBER: _builtins.int
     ROW_COUNTS_FIELD_NUMBER: _builtins.int
     WATERMARKS_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     receiver: _builtins.str
     """The endpoint of the caller, which must be a replica of each partition."""
+    cluster: _builtins.int
+    """As in ScanRequest."""
     @_builtins.property
     def row_counts(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """The requested partitions, with the number of rows that the receiver has in each."""
@@ -881,10 +903,11 @@ class CopyRequest(_message.Message):
         receiver: _builtins.str = ...,
         row_counts: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         watermarks: Global___Watermarks | None = ...,
+        cluster: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["watermarks", b"watermarks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "receiver", b"receiver", "row_counts", b"row_counts", "watermarks", b"watermarks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "keyspace", b"keyspace", "receiver", b"receiver", "row_counts", b"row_counts", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1045,10 +1068,31 @@ class FinishRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class StoreIdsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     KEYSPACE_FIELD_NUMBER: _builtins.int
     TURN_FIELD_NUMBER: _builtins.int
     REPAIRED_FIELD_NUMBER: _builtins.int
     STRAYS_FIELD_NUMBER: _builtins.int
+    STORE_IDS_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     turn: _builtins.int
     """The ID of the scan whose rows may be dropped. It must still have the turn."""
@@ -1060,6 +1104,10 @@ class FinishRequest(_message.Message):
     def strays(self) -> _containers.RepeatedCompositeFieldContainer[Global___FinishRequest.StrayRange]:
         """The ranges in which the participant may have stray rows, disjoint and in ascending order."""
 
+    @_builtins.property
+    def store_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The `store_id` of each node in the repair, by endpoint. It is omitted if there are no `strays`."""
+
     def __init__(
         self,
         *,
@@ -1067,10 +1115,11 @@ class FinishRequest(_message.Message):
         turn: _builtins.int = ...,
         repaired: _abc.Iterable[Global___RepairedRange] | None = ...,
         strays: _abc.Iterable[Global___FinishRequest.StrayRange] | None = ...,
+        store_ids: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "repaired", b"repaired", "strays", b"strays", "turn", b"turn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "repaired", b"repaired", "store_ids", b"store_ids", "strays", b"strays", "turn", b"turn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1106,11 +1155,16 @@ class FinishResponse(_message.Message):
     DROPPED_COUNT_FIELD_NUMBER: _builtins.int
     HANDED_OFF_FIELD_NUMBER: _builtins.int
     FAULTS_FIELD_NUMBER: _builtins.int
+    CALL_COUNT_FIELD_NUMBER: _builtins.int
+    CALL_BYTES_FIELD_NUMBER: _builtins.int
     stray_count: _builtins.int
     """The number of stray rows that are left in the ranges of the request."""
     dropped_count: _builtins.int
     handed_off: _builtins.bytes
     """The whole partitions that had stray rows, and of which all owners have those rows, with one byte for each."""
+    call_count: _builtins.int
+    """The number of Keep calls that the participant has made, and the size of their messages."""
+    call_bytes: _builtins.int
     @_builtins.property
     def faults(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """The reason why the rows of a partition were not dropped although the request permits it, by partition."""
@@ -1122,14 +1176,63 @@ class FinishResponse(_message.Message):
         dropped_count: _builtins.int = ...,
         handed_off: _builtins.bytes = ...,
         faults: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
+        call_count: _builtins.int = ...,
+        call_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dropped_count", b"dropped_count", "faults", b"faults", "handed_off", b"handed_off", "stray_count", b"stray_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_bytes", b"call_bytes", "call_count", b"call_count", "dropped_count", b"dropped_count", "faults", b"faults", "handed_off", b"handed_off", "stray_count", b"stray_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FinishResponse: _TypeAlias = FinishResponse  # noqa: Y015
+
+@_typing.final
+class KeepRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    TURN_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    turn: _builtins.int
+    """The ID of the scan that has found the rows on the owner. It must still have the turn."""
+    tokens: _builtins.bytes
+    """The tokens of the rows, as in FetchRequest. If there are none, the owner only checks its turn and its store."""
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        turn: _builtins.int = ...,
+        tokens: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "tokens", b"tokens", "turn", b"turn"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepRequest: _TypeAlias = KeepRequest  # noqa: Y015
+
+@_typing.final
+class KeepResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_KEPT_FIELD_NUMBER: _builtins.int
+    is_kept: _builtins.bool
+    """True in the last message. The scanned store has then accepted a write of each row."""
+    def __init__(
+        self,
+        *,
+        is_kept: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_kept", b"is_kept"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepResponse: _TypeAlias = KeepResponse  # noqa: Y015
 
 @_typing.final
 class RecallRequest(_message.Message):
@@ -1140,13 +1243,15 @@ class RecallRequest(_message.Message):
     HASHES_PRIMARIES_FIELD_NUMBER: _builtins.int
     DATACENTERS_FIELD_NUMBER: _builtins.int
     CALLEE_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     omits_ranges: _builtins.bool
     """Leave out the repaired ranges."""
     hashes_primaries: _builtins.bool
     """Fill `primaries_hash`."""
     callee: _builtins.int
-    """As in ScanRequest."""
+    """Both are as in ScanRequest."""
+    cluster: _builtins.int
     @_builtins.property
     def datacenters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The data centers within which a primary is chosen. If empty, it is chosen among all owners."""
@@ -1159,10 +1264,11 @@ class RecallRequest(_message.Message):
         hashes_primaries: _builtins.bool = ...,
         datacenters: _abc.Iterable[_builtins.str] | None = ...,
         callee: _builtins.int = ...,
+        cluster: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["callee", b"callee", "datacenters", b"datacenters", "hashes_primaries", b"hashes_primaries", "keyspace", b"keyspace", "omits_ranges", b"omits_ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["callee", b"callee", "cluster", b"cluster", "datacenters", b"datacenters", "hashes_primaries", b"hashes_primaries", "keyspace", b"keyspace", "omits_ranges", b"omits_ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1175,10 +1281,13 @@ class RecallResponse(_message.Message):
     RANGES_FIELD_NUMBER: _builtins.int
     PRIMARIES_HASH_FIELD_NUMBER: _builtins.int
     SCHEDULED_RING_FIELD_NUMBER: _builtins.int
+    STORE_ID_FIELD_NUMBER: _builtins.int
     primaries_hash: _builtins.int
     """The xxh3_64 hash of the comma-separated primaries of all partitions."""
     scheduled_ring: _builtins.int
     """If the node's scheduler can start the repairs of the whole ring, a nonzero hash of the owners of all partitions."""
+    store_id: _builtins.int
+    """As in ValidateResponse."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairedRange]:
         """At most 1,024 ranges. The list is empty if the keyspace is unknown."""
@@ -1189,10 +1298,11 @@ class RecallResponse(_message.Message):
         ranges: _abc.Iterable[Global___RepairedRange] | None = ...,
         primaries_hash: _builtins.int = ...,
         scheduled_ring: _builtins.int = ...,
+        store_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["primaries_hash", b"primaries_hash", "ranges", b"ranges", "scheduled_ring", b"scheduled_ring"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["primaries_hash", b"primaries_hash", "ranges", b"ranges", "scheduled_ring", b"scheduled_ring", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1207,6 +1317,7 @@ class RepairedRange(_message.Message):
     REPLICAS_HASH_FIELD_NUMBER: _builtins.int
     REPAIRED_AT_FIELD_NUMBER: _builtins.int
     DIFFERENCES_FIELD_NUMBER: _builtins.int
+    STORE_IDS_FIELD_NUMBER: _builtins.int
     first_token: _builtins.int
     """The bounds of the range, encoded as in CompareRequest."""
     tokens_after: _builtins.int
@@ -1216,6 +1327,10 @@ class RepairedRange(_message.Message):
     """The start time of the repair, in seconds since the epoch."""
     differences: _builtins.int
     """The number of differing rows that the repair found."""
+    @_builtins.property
+    def store_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The `store_id` of each of the sorted replicas. The entry is valid only for those stores. If empty, all are 0."""
+
     def __init__(
         self,
         *,
@@ -1224,10 +1339,11 @@ class RepairedRange(_message.Message):
         replicas_hash: _builtins.int = ...,
         repaired_at: _builtins.float = ...,
         differences: _builtins.int = ...,
+        store_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["differences", b"differences", "first_token", b"first_token", "repaired_at", b"repaired_at", "replicas_hash", b"replicas_hash", "tokens_after", b"tokens_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["differences", b"differences", "first_token", b"first_token", "repaired_at", b"repaired_at", "replicas_hash", b"replicas_hash", "store_ids", b"store_ids", "tokens_after", b"tokens_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -89,6 +89,11 @@ class RepairPeerServiceStub(object):
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.FinishRequest.SerializeToString,
                 response_deserializer=antientropy_dot_v1_dot_repair__pb2.FinishResponse.FromString,
                 _registered_method=True)
+        self.Keep = channel.unary_stream(
+                '/antientropy.v1.RepairPeerService/Keep',
+                request_serializer=antientropy_dot_v1_dot_repair__pb2.KeepRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_repair__pb2.KeepResponse.FromString,
+                _registered_method=True)
         self.Recall = channel.unary_unary(
                 '/antientropy.v1.RepairPeerService/Recall',
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.RecallRequest.SerializeToString,
@@ -189,6 +194,13 @@ class RepairPeerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Keep(self, request, context):
+        """Makes an owner prove that it has stray rows which the caller is about to drop. It reports while it is working.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Recall(self, request, context):
         """Returns the complete repairs that the node has recorded, and what it knows of the ring without a scan.
         """
@@ -268,6 +280,11 @@ def add_RepairPeerServiceServicer_to_server(servicer, server):
                     servicer.Finish,
                     request_deserializer=antientropy_dot_v1_dot_repair__pb2.FinishRequest.FromString,
                     response_serializer=antientropy_dot_v1_dot_repair__pb2.FinishResponse.SerializeToString,
+            ),
+            'Keep': grpc.unary_stream_rpc_method_handler(
+                    servicer.Keep,
+                    request_deserializer=antientropy_dot_v1_dot_repair__pb2.KeepRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_repair__pb2.KeepResponse.SerializeToString,
             ),
             'Recall': grpc.unary_unary_rpc_method_handler(
                     servicer.Recall,
@@ -582,6 +599,33 @@ class RepairPeerService(object):
             '/antientropy.v1.RepairPeerService/Finish',
             antientropy_dot_v1_dot_repair__pb2.FinishRequest.SerializeToString,
             antientropy_dot_v1_dot_repair__pb2.FinishResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Keep(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/antientropy.v1.RepairPeerService/Keep',
+            antientropy_dot_v1_dot_repair__pb2.KeepRequest.SerializeToString,
+            antientropy_dot_v1_dot_repair__pb2.KeepResponse.FromString,
             options,
             channel_credentials,
             insecure,

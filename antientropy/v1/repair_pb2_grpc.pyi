@@ -68,6 +68,8 @@ class RepairPeerServiceStub:
     """Ends a repair under a placement: records the repaired ranges, and drops or counts the participant's stray rows. It
     reports its progress while it drops them.
     """
+    Keep: _grpc.UnaryStreamMultiCallable[_repair_pb2.KeepRequest, _repair_pb2.KeepResponse]
+    """Makes an owner prove that it has stray rows which the caller is about to drop. It reports while it is working."""
     Recall: _grpc.UnaryUnaryMultiCallable[_repair_pb2.RecallRequest, _repair_pb2.RecallResponse]
     """Returns the complete repairs that the node has recorded, and what it knows of the ring without a scan."""
     Heartbeat: _grpc.UnaryUnaryMultiCallable[_repair_pb2.HeartbeatRequest, _repair_pb2.HeartbeatResponse]
@@ -108,6 +110,8 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     """Ends a repair under a placement: records the repaired ranges, and drops or counts the participant's stray rows. It
     reports its progress while it drops them.
     """
+    Keep: _aio.UnaryStreamMultiCallable[_repair_pb2.KeepRequest, _repair_pb2.KeepResponse]  # type: ignore[assignment]
+    """Makes an owner prove that it has stray rows which the caller is about to drop. It reports while it is working."""
     Recall: _aio.UnaryUnaryMultiCallable[_repair_pb2.RecallRequest, _repair_pb2.RecallResponse]  # type: ignore[assignment]
     """Returns the complete repairs that the node has recorded, and what it knows of the ring without a scan."""
     Heartbeat: _aio.UnaryUnaryMultiCallable[_repair_pb2.HeartbeatRequest, _repair_pb2.HeartbeatResponse]  # type: ignore[assignment]
@@ -211,6 +215,14 @@ class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
         """Ends a repair under a placement: records the repaired ranges, and drops or counts the participant's stray rows. It
         reports its progress while it drops them.
         """
+
+    @_abc_1.abstractmethod
+    def Keep(
+        self,
+        request: _repair_pb2.KeepRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_repair_pb2.KeepResponse], _abc.AsyncIterator[_repair_pb2.KeepResponse]]:
+        """Makes an owner prove that it has stray rows which the caller is about to drop. It reports while it is working."""
 
     @_abc_1.abstractmethod
     def Recall(

@@ -11,14 +11,16 @@ import uuid
 from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
-from typing import Any, cast
-from unittest.mock import Mock
+from typing import Any
+from unittest.mock import patch
 
 import pytest
+from example_programs import EXAMPLES
 from pages import find_example
 from replicated_dicts import HOUR, Store, in_cluster, number_rows, start
 
 from antientropy import RepairState, Replicator, next_version
+from antientropy.replicator.replicas import Stores
 from gossiper import Gossiper
 from gossiper.testing import BlockingCluster, MemoryCluster
 
@@ -61,11 +63,16 @@ def test_write_that_raises_leaves_no_row(function: str, key: str, value: object)
     assert recipe["rows"] == {"city": (1, "Paris")}
 
 
-def test_recipe_names_two_files_at_one_path_differently(tmp_path: Path) -> None:
-    def read_name(file: str) -> str:
-        names = {"socket": socket, "path": "/data/kv.db", "Replicator": Mock(), "g": None, "scan": list, "merge": len}
-        load_recipe("store_id", connect=lambda: closing(sqlite3.connect(tmp_path / file)), **names)
-        return str(cast("Mock", names["Replicator"]).call_args.kwargs["store"])
+def test_recipe_names_two_files_at_one_path_differently(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(EXAMPLES)
+
+    def read_name(directory: str) -> str:
+        (tmp_path / directory).mkdir(exist_ok=True)
+        monkeypatch.chdir(tmp_path / directory)
+        g = Gossiper("toy")
+        with patch.object(Stores, "offer") as offer:
+            load_recipe("SystemTable", socket=socket, path="kv.db", Replicator=Replicator, g=g, scan=list, merge=len)
+        return str(offer.call_args.args[0])
 
     assert read_name("a") == read_name("a") != read_name("b")
 

@@ -14,7 +14,7 @@ from random import Random
 
 import pytest
 from example_programs import EXAMPLES
-from pages import assert_output_matches, find_code_blocks, find_sessions
+from pages import assert_output_matches, find_sessions
 
 from antientropy import ApplicationStore, token_of
 from gossiper_tools.kvstore.devcluster.children import reserve_port
@@ -116,10 +116,8 @@ def test_ring_keeps_three_copies_through_the_steps_of_the_guide(start: Start, ev
     assert fifth.count() == 3 * KEY_COUNT - count_copies() > 0
     assert_output_matches(documented["python examples/ring_store.py"], fifth.read_last_lines(2))
 
-    fifth.send("leave")
-    assert fifth.process.wait(60) == 0
-    assert_output_matches(find_code_blocks(PAGE, "text")[0], fifth.read_last_lines(1))
-    assert count_copies() == 3 * KEY_COUNT
+    assert_output_matches(documented["nodetool -p 7004 decommission"], fifth.run_nodetool("nodetool decommission"))
+    assert (count_copies(), fifth.count()) == (3 * KEY_COUNT, 0)
 
     fourth.process.send_signal(signal.SIGTERM)
     assert fourth.process.wait(60) == 0
@@ -180,3 +178,57 @@ def test_last_node_keeps_its_rows_and_stops_at_the_end_of_its_input(start: Start
     assert node.process.returncode == 0
     assert "cannot leave" in node.log.read_text()
     assert "Traceback" not in node.log.read_text()
+
+
+def test_no_get_misses_while_three_nodes_join_and_three_leave(start: Start) -> None:
+    old = [start()]
+    old[0].count()
+    old += [start(), start()]
+    for node in old:
+        node.count()
+    old[0].send(*(f"put k{number} v" for number in range(KEY_COUNT)))
+    old[0].count()
+    assert sum(node.count() for node in old) >= 2 * KEY_COUNT
+
+    def read_until(reader: Node, is_done: Callable[[], bool]) -> None:
+        replies = []
+        for number in range(100_000):
+            reader.send(f"get k{number % KEY_COUNT}")  # An error goes to the log, so `count` marks the end.
+            if not (line := reader.query("count")).isdigit():
+                replies.append(line)
+                assert reader.process.stdout is not None
+                reader.process.stdout.readline()
+            if number >= KEY_COUNT and is_done():
+                break
+        assert is_done()
+        assert set(replies) == {"v"}
+
+    new = [start() for _ in range(3)]
+    read_until(old[0], lambda: all("Ring store at" in node.log.read_text() for node in new))
+    for node in old:
+        node.send("leave")
+    read_until(new[0], lambda: all(node.process.poll() is not None for node in old))
+    assert [node.count() for node in new] == [KEY_COUNT] * 3
+
+
+def test_put_that_no_repair_could_move_is_rejected(start: Start) -> None:
+    node = start()
+    node.send(
+        f"put {'k' * 503} v", f"delete {'k' * 503}", f"put a {'é' * 2**18}", f"put {'k' * 502} {'v' * (2**19 - 1)}"
+    )
+    assert (node.query("keys"), node.log.read_text().count("too long")) == ("k" * 502, 3)
+    assert start().count() == 1
+    assert len((EXAMPLES / "ring_store.py").read_text().splitlines()) <= 90
+
+
+def test_decommission_without_a_new_owner_needs_force(start: Start) -> None:
+    first = start()
+    first.send("put city Paris")
+    first.count()
+    second = start()
+    assert second.count() == 1
+    second.process.send_signal(signal.SIGTERM)
+    assert second.process.wait(60) == 0
+    first.run_nodetool("nodetool decommission", status=1)
+    assert re.search(rf"UN +{first.endpoint}", first.run_nodetool("nodetool status"))
+    first.run_nodetool("nodetool decommission --force")

@@ -334,28 +334,63 @@ class Ring:
     def update_all_on_one_owner(self) -> None:
         self.update_on_one_owner(self._versions)
 
-    def check_rows(self, with_strays: Sequence[AppNode] = ()) -> None:
-        """Check that each owner has the newest versions, and that exactly ``with_strays`` have other rows."""
+    def check_owners(self) -> None:
+        """Check that each owner has the newest versions."""
         for node in self._nodes:
             stored, owned = node.call("read"), self.select_owned(node)
             assert {key: stored.get(key) for key in owned} == owned, node.name
-            assert (stored != owned) == (node in with_strays), node.name
+
+    def check_rows(self, with_strays: Sequence[AppNode] = ()) -> None:
+        """Check the owners, and that exactly ``with_strays`` have other rows."""
+        self.check_owners()
+        for node in self._nodes:
+            assert (node.call("read") != self.select_owned(node)) == (node in with_strays), node.name
 
 
-def test_ring_of_both_releases_is_repaired(old: Release, new: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
-    releases = {"new1": new, "new2": new, "old1": old, "old2": old}
+def start_ring(releases: dict[str, Release], directory: Path, exit_stack: ExitStack) -> list[AppNode]:
     ports = [exit_stack.enter_context(reserve_port()) for _ in releases]
-    nodes = [AppNode(tmp_path / name, port, ports) for name, port in zip(releases, ports, strict=True)]
-    new1, new2, old1, old2 = nodes
+    nodes = [AppNode(directory / name, port, ports) for name, port in zip(releases, ports, strict=True)]
     for node in nodes:
         node.start(releases[node.name], "upgraded_ring")
         exit_stack.callback(print_log, node)
         exit_stack.callback(node.kill)
+    wait_for_ring(nodes)
+    return nodes
+
+
+def wait_for_ring(nodes: Sequence[AppNode]) -> None:
     wait_until(
         lambda: all(node.is_ready() and node.call("count_serving") == len(nodes) for node in nodes),
         "not all members are serving",
         WAIT_SECONDS_MAX,
     )
+
+
+def test_ring_is_upgraded_and_rolled_back(old: Release, new: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
+    """Each restart loses the node's rows, and the ring changes before each repair."""
+    nodes = start_ring(dict.fromkeys(NAMES, old), tmp_path, exit_stack)
+    ring, members = Ring(nodes), deque(nodes)
+    ring.update_all_on_one_owner()
+    for node in nodes:
+        old.run_nodetool(node, "repair")
+    for node, release in plan_steps(nodes, old, new):
+        node.send_command("stop")
+        assert node.wait(WAIT_SECONDS_MAX) == 0
+        node.start(release, "upgraded_ring")
+        wait_for_ring(nodes)
+        members.rotate()
+        ring.set_members(members)
+        for other in nodes:  # A node of the old release repairs only its own partitions and rows.
+            assert new.execute_nodetool(other, "repair").status in {0, 4}
+        ring.check_owners()
+        if all(other.prefix == release.prefix for other in nodes):
+            ring.check_rows()
+    assert [node.name for node in nodes if "Traceback" in node.log_path.read_text()] == []
+
+
+def test_ring_of_both_releases_is_repaired(old: Release, new: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
+    nodes = start_ring({"new1": new, "new2": new, "old1": old, "old2": old}, tmp_path, exit_stack)
+    new1, new2, old1, old2 = nodes
     ring = Ring(nodes)
 
     # A quarter of the partitions have only old owners, which cannot coordinate a part.
@@ -376,14 +411,17 @@ def test_ring_of_both_releases_is_repaired(old: Release, new: Release, tmp_path:
     report = json.loads(result.out)
     assert (result.status, report["outcome"]) == (4, "partial"), result.out
     reasons = " ".join(fault["reason"] for fault in report["faults"])
-    assert [node for node in nodes if node.endpoint in reasons] == [old1, old2]
-    ring.check_rows(with_strays=[old1, old2])
+    assert (old1.endpoint in reasons, old2.endpoint in reasons, "has no ID" in reasons) == (True, True, True)
+    ring.check_rows(with_strays=nodes)  # A new node drops nothing of which an old one is an owner.
 
     old.run_nodetool(old1, "repair")
-    ring.check_rows(with_strays=[old2])
+    ring.check_rows(with_strays=[new1, new2, old2])
     new.run_nodetool(old2, "repair")
+    ring.check_rows(with_strays=[new1, new2])
+    ring.set_members([new1, new2])
+    for node in old1, new2:
+        new.run_nodetool(node, "repair")
     ring.check_rows()
-    assert new.run_nodetool(new2, "repair")["rows_moved"] == 0
     assert [node.name for node in nodes if "Traceback" in node.log_path.read_text()] == []
 
 

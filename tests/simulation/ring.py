@@ -1,8 +1,9 @@
 """The simulation of a repair service under a placement: stores on a ring that changes while they repair.
 
 Each node reads its own view of the ring, which may be old. A seed chooses one to three copies and some of the faults.
-Disks are durable. The application writes to some of the owners and moves no row, so only repairs do. In some
-seeds, all or some nodes run a scheduler. In some, nodes crash or stop at a chosen step of a repair.
+Disks are durable, except in :mod:`tests.simulation.ring_disks`. The application writes to some of the owners and moves
+no row, so only repairs do. In some seeds, all or some nodes run a scheduler. In some, nodes crash or stop at a chosen
+step of a repair.
 
 The oracle reads the stores directly. These are its invariants:
 
@@ -28,7 +29,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import aclosing, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -77,6 +78,7 @@ def _get_time() -> float:
 #: The repair that has caused a call. The tasks of its initiator inherit it, but those of other nodes may not.
 _cause: Final = ContextVar[Repair]("cause")
 
+Action = Callable[[], Coroutine[None, None, None]]
 _Updates = AsyncGenerator[RepairUpdate, None]
 
 
@@ -149,8 +151,7 @@ class RingSimulation:
         """Inject faults for ``seconds``, and then require convergence."""
         random = self._random
         self._cluster.network.faults = self._observe_message
-        faults = [self._restart, self._cut, self._cancel, self._slow, self._break]
-        actions = [self._join, self._leave, self._flip_back, *random.sample(faults, random.randint(1, 4))]
+        actions = self._choose_actions()
         try:
             async with self._cluster, self._tasks:
                 await self._add_nodes(random.randint(3, 4))
@@ -172,6 +173,10 @@ class RingSimulation:
         except* Violation as group:
             await asyncio.sleep(_SETTLE_SECONDS)  # A member whose start or stop was interrupted must close its files.
             raise group.exceptions[0] from None
+
+    def _choose_actions(self) -> list[Action]:
+        faults = [self._restart, self._cut, self._cancel, self._slow, self._break]
+        return [self._join, self._leave, self._flip_back, *self._random.sample(faults, self._random.randint(1, 4))]
 
     def _record(self, action: str, detail: object = "") -> None:
         self.counts[action] += 1
@@ -208,7 +213,8 @@ class RingSimulation:
             if step == "scan":
                 repair.scans.setdefault(target, (_get_time(), list(target.rows.values())))
             elif step == "drop":
-                self._record_finisher(target, repair)
+                if message.method == "Finish":
+                    self._record_finisher(target, repair)
                 if repair.step != "drop":
                     repair.worked_at = _get_time()
             elif message.method == "Repair":
@@ -238,7 +244,7 @@ class RingSimulation:
         known = _cause.get(None)
         recent = (repair for repair in self._history if node in repair.scans and repair.ended_at >= node.scanned_at)
         causes = [known] if known else list(recent)
-        if len(causes) == 1:
+        if len(causes) == 1 and causes[0].step != "drop":
             causes[0].worked_at = _get_time()
         return causes
 
@@ -270,9 +276,12 @@ class RingSimulation:
                 self._report("stray_left", f"{node.endpoint} has left rows of partition {partition} on {strays}")
                 return
 
+    def _list_expected_rows(self) -> dict[str, Row]:
+        return {row[0]: row for row in sorted(self._written)}
+
     def _list_problems(self) -> list[str]:
         problems = []
-        for key, row in {row[0]: row for row in sorted(self._written)}.items():
+        for key, row in self._list_expected_rows().items():
             expected = dict.fromkeys(self._list_owners(self._rings[-1], PARTITIONS[key]), row)
             actual = {endpoint: node.rows[key] for endpoint, node in self.machines.items() if key in node.rows}
             if actual != expected:
@@ -396,8 +405,11 @@ class RingSimulation:
             if node.rows.get(row[0]) == row:
                 self.counts["dropped row"] += 1
                 node.drops.append((_get_time(), node.rows.pop(row[0]), repair))
-                if not any(other.has(row) for other in self.machines.values()):
+                # No check can notice a disk that is lost just before a call, or during it.
+                checked_at = repair.dropped_at.get(node, since)
+                if not any(other.has(row) or other.has_lost(row, checked_at) for other in self.machines.values()):
                     self._report("lost_row", f"{node.endpoint} has dropped the last copy of {row}")
+        repair.dropped_at[node] = _get_time()
 
     def _write(self, key: str) -> None:
         """Write or delete a key on some of the owners that a random node names."""
@@ -405,7 +417,7 @@ class RingSimulation:
         row = (key, next(self._versions), random.choice([None, "a", "b"]))
         owners = [self.machines[endpoint] for endpoint in self._list_owners(view, PARTITIONS[key])]
         for node in random.sample(owners, random.randint(1, len(owners))):
-            if node.process is not None:
+            if node.process is not None and node.accepts_writes:
                 node.rows[key] = row
                 self._written.add(row)
         self.counts["write"] += 1
@@ -419,7 +431,9 @@ class RingSimulation:
         def attach(member: AsyncGossiper) -> None:
             scan, merge, drop = self._scan, self._merge, self._drop
             run = node, node.crash_count
-            store = ApplicationStore(partial(scan, *run), partial(merge, *run), drop=partial(drop, *run))
+            store = ApplicationStore(
+                partial(scan, *run), partial(merge, *run), drop=partial(drop, *run), system_table=node.system_table
+            )
             services.append(service := _ObservedService({"kv": store}, placement=list_owners, gossiper=member))
             service.observe = partial(self._observe_repair, node)
 
@@ -514,7 +528,7 @@ class RingSimulation:
             else:
                 adopt(node)
 
-    async def _add_nodes(self, count: int) -> None:
+    async def _add_nodes(self, count: int, disk_of: Node | None = None) -> None:
         """Put nodes next to each other on the ring, so that three of them take over some partitions."""
         endpoints = tuple(f"127.0.0.{len(self.machines) + number + 1}:7000" for number in range(count))
         position = self._random.randint(0, len(self._rings[-1]))
@@ -522,6 +536,8 @@ class RingSimulation:
         self.machines |= {endpoint: Node(endpoint, [(_get_time(), ring)]) for endpoint in endpoints}
         self._publish(ring)
         for endpoint in endpoints:
+            if disk_of is not None:
+                self.machines[endpoint].mount(disk_of)
             self.machines[endpoint].has_scheduler = self._random.random() < self._scheduler_share
         if self._scheduler_share and not any(node.has_scheduler for node in self.machines.values()):
             self.machines[self._random.choice(endpoints)].has_scheduler = True

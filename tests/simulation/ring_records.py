@@ -27,19 +27,36 @@ class Node:
     views: list[tuple[float, Ring]]
     """Each view of the ring that this node has had, with the time at which it began."""
     rows: dict[str, Row] = field(default_factory=dict)
-    drops: list[tuple[float, Row, Repair]] = field(default_factory=list)
+    system_table: dict[str, str] = field(default_factory=dict)
+    drops: list[tuple[float, Row, Repair | None]] = field(default_factory=list)
+    """The rows that have left this machine, each with its time and repair. One that has left with a disk has none."""
     delay_seconds: dict[str, float] = field(default_factory=dict)
     """The duration of ``scan``, ``merge`` and ``drop``."""
     failing_function: str = ""
     process: tuple[AsyncGossiper, RepairService] | None = None
     has_scheduler: bool = False
     crash_count: int = 0
+    accepts_writes: bool = True
     is_crashing: bool = False
     """True while a killed process cleans up, which a real one cannot do."""
     scan_count: int = 0
     scanned_at: float = 0.0
     finisher: Repair | None = None
     """Of the repairs that have sent Finish to this node, the last to request a scan. No other can have its turn."""
+
+    def mount(self, other: Node) -> None:
+        """Use the database of another machine."""
+        self.rows, self.system_table, self.drops = other.rows, other.system_table, other.drops
+
+    def unmount(self, now: float) -> None:
+        """Go on with an empty database."""
+        self.drops = [*self.drops, *((now, row, None) for row in self.rows.values())]
+        self.rows, self.system_table = {}, {}
+
+    def has_lost(self, row: Row, since: float) -> bool:
+        """Return whether the row, or a newer version, has left with a disk."""
+        lost = (old for at, old, repair in self.drops if at >= since and repair is None)
+        return any(old[0] == row[0] and old[1] >= row[1] for old in lost)
 
     def has(self, row: Row) -> bool:
         return row[0] in self.rows and self.rows[row[0]][1] >= row[1]
@@ -70,6 +87,8 @@ class Repair:
     """The time at which each node was first asked to scan, and its rows at that time."""
     delegates: list[Node] = field(default_factory=list)
     """The other nodes that were asked to coordinate a part, in that order."""
+    dropped_at: dict[Node, float] = field(default_factory=dict)
+    """The time at which the last call of ``drop`` on each node has ended."""
     is_completed: bool = False
     worked_at: float = 0.0
     """The time of the first Finish request, or of the last ``scan`` or ``merge`` that only this repair can explain."""
@@ -110,4 +129,4 @@ def identify_step(request: Crossing, previous_step: str) -> str:
         return "survey" if is_survey and previous_step in {"scan", "survey"} else "sessions"
     if request.method in {"Repair", "Compare", "Locate", "Fetch", "Push", "Send"}:
         return "sessions"
-    return "drop" if request.method == "Finish" else ""
+    return "drop" if request.method in {"Finish", "Keep"} else ""

@@ -21,6 +21,7 @@ from antientropy.repair.placement import Placement
 from antientropy.replicas.application import StoreAdapter
 from antientropy.replicas.scanned_store import ScannedStore
 from antientropy.service import api, scheduler
+from antientropy.service.departure import Departure
 from antientropy.v1.admin_pb2 import RepairPart
 from antientropy.v1.repair_pb2 import ValidateResponse
 from tests.simulation.options import Options
@@ -110,7 +111,7 @@ DEFECTS: dict[str, tuple[Any, ...]] = {
         (parts, "_follow_part", fail_part),
         (coordinator, "delegate_part", trust_failed_part),
     ),
-    "stray rows are kept": ("stray_left", 0, (handoff, "_drop", do_nothing)),
+    "stray rows are kept": ("stray_left", 0, (handoff._Handoff, "run", do_nothing)),
     # A sender that fails is a fault of its own, so only one that a part has omitted can be absent from a settled range.
     "a node drops rows that it has not sent": (
         "early_drop",
@@ -123,6 +124,17 @@ DEFECTS: dict[str, tuple[Any, ...]] = {
 SCHEDULER_DEFECTS: dict[str, tuple[Any, ...]] = {
     "no scheduler starts a repair": ("no_convergence", 6, (scheduler.RepairScheduler, "_check", do_nothing)),
     "repairs are due too early": ("scan_rate", 10, (repair_schedule, "DUE_FRACTION_MIN", -0.2)),
+}
+#: The same for the seeds with faults of disks. These seeds have one copy of each row.
+DISK_DEFECTS: dict[str, tuple[Any, ...]] = {
+    "two nodes on one database are two copies": ("lost_row", 3, (handoff, "_describe_doubt", lambda *_: "")),
+    "an owner that has restarted counts": ("lost_row", 3, (handoff._Handoff, "_check_owners", do_nothing)),
+    "a node leaves without a handoff": ("early_leave", 3, (Departure, "hand_off", do_nothing)),
+    "a node leaves while it is an owner": (
+        "early_leave",
+        3,
+        (Departure, "_is_owner", lambda _: False),
+    ),
 }
 
 
@@ -158,3 +170,8 @@ def test_defect_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("defect", SCHEDULER_DEFECTS)
 def test_defect_of_schedulers_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert_defect_is_found(SCHEDULER_DEFECTS[defect], monkeypatch, 4, 1)  # Every fourth seed has schedulers.
+
+
+@pytest.mark.parametrize("defect", DISK_DEFECTS)
+def test_defect_of_a_handoff_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert_defect_is_found(DISK_DEFECTS[defect], monkeypatch, 6, 20)

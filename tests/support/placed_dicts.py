@@ -38,10 +38,12 @@ class Node:
     ring: str
     copies: int
     rows: dict[str, tuple[int, str]] = field(default_factory=dict)
+    system_table: dict[str, str] = field(default_factory=dict)
     hooks: dict[str, Callable[[Rows], Any]] = field(default_factory=dict)
     dropped: Rows = field(default_factory=list)
     scan_count: int = 0
     member: AsyncGossiper = field(init=False)
+    store: ApplicationStore = field(init=False)
     service: RepairService = field(init=False)
 
     def owners(self, partition: int) -> list[str]:
@@ -71,7 +73,7 @@ class Node:
                 del self.rows[key]
 
     def attach(self, member: AsyncGossiper) -> None:
-        store = ApplicationStore(self.scan, self.merge, drop=self.drop)
+        self.store = store = ApplicationStore(self.scan, self.merge, drop=self.drop, system_table=self.system_table)
         self.member = member
         self.service = RepairService(
             {"kv": store},

@@ -328,7 +328,8 @@ class Comparison:
         for result in results:
             entry = RepairedRange(
                 token_range=result.selection.token_range,
-                replicas=tuple(sorted(result.selection.replicas)),
+                replicas=(replicas := tuple(sorted(result.selection.replicas))),
+                store_ids=self._outcome.list_store_ids(replicas),
                 repaired_at=self._progress.started_at,
                 differences=result.differences.rows,
             )

@@ -124,7 +124,7 @@ def _build_request(
         peers=tuple(sorted(aliases.intersection(options.peers))) if replicas != {coordinator} else (),
         datacenters=tuple(sorted(set(map(context.node.membership.datacenter, replicas)) & set(options.datacenters))),
     )
-    part = pb.RepairPart(turn=turn, failed=context.outcome.failed_peers)
+    part = pb.RepairPart(turn=turn, failed=context.outcome.failed_peers, cluster=context.node.cluster)
     if options.full and not turn:
         part.epoch = context.replica.epoch
     for selection in ranges:

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from itertools import compress
@@ -15,7 +15,7 @@ import grpc
 
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import ALL_TOKENS, PARTITION_RANGES, PARTITIONS, clip_ranges, merge_ranges, subtract
-from antientropy.errors import PeerError
+from antientropy.errors import PeerError, StoreError
 from antientropy.repair import handoff
 from antientropy.repair.coordinator.batches import OBJECTIONS, check_outcomes
 from antientropy.repair.coordinator.context import RepairContext
@@ -60,7 +60,11 @@ async def check_primaries(context: RepairContext) -> None:
     endpoints = filter_peers(filter(node.membership.is_alive, sorted(peers)), context.options, node.membership)
     expected = hash_primaries(node.membership, context.keyspace, datacenters)
     request = pb.RecallRequest(
-        keyspace=context.keyspace, omits_ranges=True, hashes_primaries=True, datacenters=datacenters
+        keyspace=context.keyspace,
+        omits_ranges=True,
+        hashes_primaries=True,
+        datacenters=datacenters,
+        cluster=node.cluster,
     )
     responses = await run_concurrently(recall(node.transport, endpoint, request) for endpoint in endpoints)
     for endpoint, response in zip(endpoints, responses, strict=True):
@@ -72,6 +76,16 @@ async def check_primaries(context: RepairContext) -> None:
                 "names other primaries" if response.primaries_hash else "does not report its primaries, as on 0.4.0"
             )
             context.outcome.scope_faults.append(f"{endpoint} {problem}, so -pr may miss partitions; repair without -pr")
+
+
+def check_key_types(key_types: Mapping[str, str]) -> None:
+    """Raise ``StoreError`` unless all nodes have keys of one type, because each type has other partitions."""
+    examples = {name: endpoint for endpoint, name in sorted(key_types.items(), reverse=True)}
+    if len(examples) > 1:
+        found = " and ".join(f"{name} on {endpoint}" for name, endpoint in sorted(examples.items()))
+        raise StoreError(
+            f"no row was moved, because the keys are {found}; pass partition_of() the type that scan() returns"
+        )
 
 
 async def select_own_strays(context: RepairContext) -> list[SelectedRange]:
@@ -109,6 +123,7 @@ async def add_senders(context: RepairContext, endpoints: Collection[str]) -> set
             context.exclude_peers({endpoint: error.detail})
             return
         outcome.participants.add(endpoint)
+        outcome.store_ids[endpoint] = response.store_id
         if response.takes_parts:
             able.add(endpoint)
         for selection, entry in zip(foreign, response.ranges, strict=True):
@@ -134,6 +149,7 @@ async def finish_nodes(context: RepairContext, able: Collection[str], turn: int)
         RepairedRange(
             token_range=part.token_range,
             replicas=part.replicas,
+            store_ids=outcome.list_store_ids(part.replicas),
             repaired_at=context.progress.started_at,
             differences=part.differences,
         )
@@ -145,6 +161,7 @@ async def finish_nodes(context: RepairContext, able: Collection[str], turn: int)
     async def finish(endpoint: str) -> None:
         strays = [selection for selection in outcome.ranges if endpoint in selection.send_only]
         request, response = pb.FinishRequest(keyspace=context.keyspace, turn=turn), pb.FinishResponse()
+        request.store_ids.update(outcome.store_ids if strays else {})
         sent = [part.token_range for part in settled if endpoint in part.nodes]
         for selection in strays:
             replicas_hash = 0 if subtract(selection.token_range, sent) else codec.hash_replicas(selection.replicas)
@@ -166,6 +183,8 @@ async def finish_nodes(context: RepairContext, able: Collection[str], turn: int)
                 context.add_fault(selection, reason, endpoint=endpoint)
         for partition, fault in sorted(response.faults.items()):
             outcome.add_fault(PARTITION_RANGES[partition % PARTITIONS], f"{endpoint} {fault}")
+        context.progress.traffic.requests += response.call_count
+        context.progress.traffic.find_bytes += response.call_bytes
         outcome.dropped_count += response.dropped_count
         if response.stray_count:
             outcome.stray_rows[endpoint] = response.stray_count

@@ -111,7 +111,7 @@ async def test_repair_of_a_fixed_membership_does_not_complete_if_merge_omits_a_r
 
 async def test_node_that_reaches_itself_under_another_name_drops_nothing(endpoints: tuple[str, str]) -> None:
     endpoint, dropped = endpoints[0], list[Any]()
-    store = ApplicationStore(lambda: [("city", 1, "Paris")], print, drop=dropped.extend)
+    store = ApplicationStore(lambda: [("city", 1, "Paris")], print, drop=dropped.extend, system_table={})
     other_name = endpoint.replace("127.0.0.1", "localhost")
     async with RepairService({"kv": store}, placement=lambda _: [other_name], listen=endpoint) as service:
         assert ((await service.run("kv")).state, dropped) == (RepairState.FAILED, [])
@@ -122,7 +122,7 @@ async def test_two_names_of_a_node_are_not_two_copies(endpoints: tuple[str, str]
     a, b = endpoints
     alias, merged, dropped = b.replace("127.0.0.1", "localhost"), list[Any](), list[Any]()
     stores: list[Any] = [
-        ApplicationStore(lambda: [("city", 1, "Paris")], print, drop=dropped.extend),
+        ApplicationStore(lambda: [("city", 1, "Paris")], print, drop=dropped.extend, system_table={}),
         ApplicationStore(merged.copy, merged.extend),
     ]
     if has_row_stores:
@@ -186,13 +186,16 @@ async def test_scan_waits_for_a_drop_whose_thread_has_outlasted_its_service(endp
         may_end.wait(60)
         rows.clear()
 
-    store, config = ApplicationStore(rows.copy, rows.extend, drop=drop), RepairConfig(rpc_timeout_seconds=1)
+    store, config = (
+        ApplicationStore(rows.copy, rows.extend, drop=drop, system_table={}),
+        RepairConfig(rpc_timeout_seconds=1),
+    )
     owners = [b]
 
     def serve(store: ApplicationStore, endpoint: str, config: RepairConfig | None = None) -> RepairService:
         return RepairService({"kv": store}, config=config, placement=lambda _: owners, listen=endpoint)
 
-    async with serve(ApplicationStore(merged.copy, merged.extend), b):
+    async with serve(ApplicationStore(merged.copy, merged.extend, system_table={}), b):
         async with serve(store, a, config) as service:
             first = asyncio.create_task(service.run("kv"))
             assert await asyncio.to_thread(has_started.wait, 60)
@@ -265,7 +268,7 @@ async def test_arguments_of_the_other_classes_are_checked() -> None:
         with pytest.raises(TypeError, match="service"):
             create(wrong)
     with pytest.raises(TypeError, match="drop"):
-        ApplicationStore(list, print, drop=wrong)
+        ApplicationStore(list, print, drop=wrong, system_table={})
     async with RepairService({"kv": MemoryRowStore()}, ALONE) as service:
         with pytest.raises(TypeError, match="settings"):
             RepairScheduler(service, wrong)

@@ -56,7 +56,7 @@ class FakeServicer:
         return repair_pb2.PushResponse()
 
     # The generated registration function requires every method of the service.
-    Read = Write = Copy = Finish = Compare
+    Read = Write = Copy = Finish = Keep = Compare
     ExchangeRoster = FetchRoster = Compare
     Scan = Validate = Confirm = Locate = Measure = Recall = Send = Heartbeat = Close = Compare
 

@@ -1,0 +1,141 @@
+"""Hands off the rows of a node that leaves a ring. Its member has announced the status LEAVING by then.
+
+These rules hold:
+
+1. The placement must omit the node. Otherwise its rows have no other owners, and writes would keep arriving.
+2. The first repair of each keyspace drops no row of the node. If it fails, the node stays with all of its rows.
+3. A repair of the whole ring follows, because the other nodes may have to exchange partitions too. It may be partial.
+4. A write that was on its way may have missed those scans, so at least one more repair follows. A store with ``drop``
+   is repaired until its scan is empty.
+5. In rules 2 and 4, only the owners of the node's rows participate, so no other node that is down blocks the leave.
+6. If the node stays, it fetches the writes that have gone to other nodes meanwhile, and any rows that it has dropped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from antientropy.errors import RepairError
+from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate
+from peerkit.logs import get_logger
+
+if TYPE_CHECKING:
+    from antientropy.service.api import RepairService
+
+logger = get_logger(__name__)
+
+#: How long the placement may take to follow a change of the node's status.
+_PLACEMENT_WAIT_SECONDS: Final = 10.0
+_PLACEMENT_POLL_SECONDS: Final = 0.2
+#: The number of repairs in each step, and the pause after one that has failed. Other nodes may learn of the ring late.
+_ATTEMPTS_MAX: Final = 5
+_RETRY_SECONDS: Final = 2.0
+#: A node that owns nothing is the primary of no partition, so this selects exactly those in which it has rows.
+_OWN_ROWS: Final = RepairOptions(primary_only=True)
+
+
+class _HandoffError(RepairError):
+    """The node must stay."""
+
+
+class Departure:
+    """The handoffs of one start of a service that has a gossiper and a placement. Use it from the event loop."""
+
+    def __init__(self, service: RepairService) -> None:
+        self._service, self._node = service, service.node
+        self._lock = asyncio.Lock()
+        self._return_task: asyncio.Task[None] | None = None
+
+    async def hand_off(self) -> str:
+        """Apply the rules, and return the reason if the node must stay."""
+        async with self._lock:
+            await self.stop()
+            self._node.keeps_stray_rows = True
+            try:
+                await self._leave_placement()
+                try:
+                    await self._move_rows()
+                except BaseException:
+                    if not self._node.is_stopped:
+                        self._return_task = asyncio.create_task(self._return_to_ring(), name="antientropy return")
+                    raise
+            except RepairError as error:
+                return str(error)
+            finally:
+                self._node.keeps_stray_rows = False
+        return ""
+
+    async def stop(self) -> None:
+        """Cancel the repairs of rule 6."""
+        task, self._return_task = self._return_task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    async def _leave_placement(self) -> None:
+        if not await self._wait_until(lambda: not self._is_owner()):
+            raise _HandoffError(
+                f"the placement still names {self._node.membership.local_endpoint} as an owner; take the node out of "
+                "the placement first, or let the placement omit the members whose status is LEAVING"
+            )
+
+    async def _move_rows(self) -> None:
+        for keyspace in self._service.keyspaces:
+            await self._repair(keyspace, _OWN_ROWS)
+        self._node.keeps_stray_rows = False
+        for keyspace in self._service.keyspaces:
+            await self._empty(keyspace)
+        if self._is_owner():
+            raise _HandoffError("the placement names this node as an owner again")
+
+    async def _empty(self, keyspace: str) -> None:
+        """Apply rules 3 and 4."""
+        if (result := await self._service.run(keyspace)).state is RepairState.CANCELLED:
+            raise _HandoffError(result.message)
+        if result.state is not RepairState.COMPLETED:
+            logger.warning("the ring needs a repair after this node has left: %s", result.message)
+        for attempt in range(_ATTEMPTS_MAX):
+            if not (await self._repair(keyspace, _OWN_ROWS)).rows_dropped:
+                return
+            await asyncio.sleep(_RETRY_SECONDS if attempt else 0)  # The scan may lag behind the drops.
+        raise _HandoffError(
+            f"scan() still returns rows of keyspace {keyspace} after {_ATTEMPTS_MAX} handoffs; stop the writes to this "
+            "node, and check that drop() commits"
+        )
+
+    async def _repair(self, keyspace: str, options: RepairOptions) -> RepairUpdate:
+        """Return the result of the first repair that completes, or raise ``RepairError``."""
+        for attempt in range(_ATTEMPTS_MAX):
+            await asyncio.sleep(_RETRY_SECONDS if attempt else 0)
+            if (result := await self._service.run(keyspace, options)).state is RepairState.COMPLETED:
+                return result
+            if result.state is RepairState.CANCELLED:
+                break
+        raise _HandoffError(f"the rows of keyspace {keyspace} are not on all of their owners ({result.message})")
+
+    async def _return_to_ring(self) -> None:
+        """Apply rule 6 if the placement names the node again."""
+        await asyncio.sleep(_RETRY_SECONDS)  # The member announces its return only after the handoff has failed.
+        with suppress(RepairError):  # The service is stopping, or the placement fails for the application too.
+            if not await self._wait_until(self._is_owner):
+                return
+            for keyspace in self._service.keyspaces:
+                try:
+                    await self._repair(keyspace, RepairOptions())
+                except _HandoffError as error:
+                    logger.warning("this node has returned to the ring, and needs a repair: %s", error)
+
+    def _is_owner(self) -> bool:
+        return any(map(self._node.membership.ranges, self._service.keyspaces))
+
+    async def _wait_until(self, condition: Callable[[], bool]) -> bool:
+        """Return whether the placement meets ``condition`` in time."""
+        for _ in range(round(_PLACEMENT_WAIT_SECONDS / _PLACEMENT_POLL_SECONDS)):
+            self._service.check_started()
+            if condition():
+                return True
+            await asyncio.sleep(_PLACEMENT_POLL_SECONDS)
+        return False
