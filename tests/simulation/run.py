@@ -28,6 +28,7 @@ from tests.simulation.overload import run_overload_phases
 from tests.simulation.process import ProcessRunner
 from tests.simulation.replicator import ReplicatorSimulation
 from tests.simulation.ring import RingSimulation
+from tests.simulation.ring_disks import DiskSimulation
 from tests.simulation.shared_map import MapSimulation
 from tests.simulation.store.phases import run_store_phases
 from tests.simulation.store.world import StoreWorld
@@ -104,8 +105,10 @@ def _run_attachment_seed(options: Options) -> SeedResult:
         simulation: MapSimulation | ReplicatorSimulation | RingSimulation
         if options.map:
             simulation = MapSimulation(options.seed, Path(directory))
+        elif options.ring:
+            simulation = (DiskSimulation if options.seed % 2 else RingSimulation)(options.seed)
         else:
-            simulation = (RingSimulation if options.ring else ReplicatorSimulation)(options.seed)
+            simulation = ReplicatorSimulation(options.seed)
         try:
             run_virtual(simulation.run(options.seconds), limit_seconds=options.seconds + _ATTACHMENT_TIMEOUT_SECONDS)
         except Violation as error:
