@@ -10,6 +10,7 @@ A row that is dropped too soon is lost for good. These rules hold:
 5. A copy counts only in another store. This node and each owner must have an ID that no other node in the repair has.
 6. Just before each call of ``drop``, each owner shows that it still has the repair's turn, which a restart ends, and
    the store that it has scanned. It also writes the rows that only its scan has shown, because a scan may lag.
+7. A node that leaves gives up its rows even without ``drop``. Rule 6 then applies to each owner that has an ID.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ Report = TypeVar("Report")
 
 #: The interval between the reports of slow work, which show the caller that this node is alive.
 _REPORT_INTERVAL_SECONDS: Final = 1.0
+_NO_ID_REASON: Final = "has no ID for its store; give it a system_table, after an upgrade if it runs 0.4.0"
 
 
 async def finish(node: LocalNode, request: pb.FinishRequest) -> AsyncGenerator[pb.FinishResponse, None]:
@@ -64,11 +66,16 @@ async def keep(node: LocalNode, request: pb.KeepRequest) -> AsyncGenerator[pb.Ke
     keyspace = node.resolve_keyspace(request.keyspace)
     tokens = codec.decode_tokens(request.tokens, ALL_TOKENS).tolist() if request.tokens else []
     node.turns.check_turn(keyspace, request.turn)
-    async with aclosing(_report_during(node, node.replicas[keyspace].keep(tokens), pb.KeepResponse)) as reports:
+    response = pb.KeepResponse(is_kept=True)
+
+    async def write_rows() -> None:
+        response.has_system_table = await node.replicas[keyspace].keep(tokens)
+
+    async with aclosing(_report_during(node, write_rows(), pb.KeepResponse)) as reports:
         async for report in reports:
             yield report
     node.turns.check_turn(keyspace, request.turn)
-    yield pb.KeepResponse(is_kept=True)
+    yield response
 
 
 async def _report_during(
@@ -121,21 +128,29 @@ class _Handoff:
             return "keeps its rows, because the owners have changed during the repair; run the repair again"
         if down := [owner for owner in owners if not node.membership.is_alive(owner)]:
             return f"keeps its rows, because {down[0]} has gone down; start it and run the repair again"
-        if not self._replica.can_drop:
-            return ""
-        if doubt := _describe_doubt(self._request.store_ids, [local_endpoint, *owners]):
+        if self._replica.can_drop and (doubt := _describe_doubt(self._request.store_ids, [local_endpoint, *owners])):
             return f"keeps its rows, because {doubt}"
-        check_turn = partial(node.turns.check_turn, keyspace, self._request.turn)
         try:
-            if node.keeps_stray_rows:
-                await self._check_owners(owners, ())
-                return ""
-            count = await self._replica.drop(token_range, check_turn, partial(self._check_owners, owners))
+            await (self._check_range if node.keeps_stray_rows else self._drop_range)(token_range, owners)
         except PeerError as error:
             return f"keeps its rows, because {error.endpoint} {error.detail}"
-        self.response.dropped_count += count
-        self.response.stray_count -= count
         return ""
+
+    async def _check_range(self, token_range: TokenRange, owners: Sequence[str]) -> None:
+        """Check the owners for a node that is leaving. Raise ``PeerError`` if one of them fails."""
+        if self._replica.can_drop:  # The drops of a later repair have the owners write the rows.
+            await self._check_owners(owners, ())
+            return
+        tokens, size = self._replica.list_scanned_tokens(token_range), limits.TOKENS_PER_REQUEST_MAX
+        for start in range(0, len(tokens), size):
+            await self._check_owners(list(filter(self._request.store_ids.get, owners)), tokens[start : start + size])
+
+    async def _drop_range(self, token_range: TokenRange, owners: Sequence[str]) -> None:
+        if self._replica.can_drop:
+            check_turn = partial(self._node.turns.check_turn, self._request.keyspace, self._request.turn)
+            count = await self._replica.drop(token_range, check_turn, partial(self._check_owners, owners))
+            self.response.dropped_count += count
+            self.response.stray_count -= count
 
     async def _check_owners(self, owners: Sequence[str], tokens: Sequence[int]) -> None:
         """Apply rule 6, or raise ``PeerError``."""
@@ -163,13 +178,15 @@ class _Handoff:
         self.response.call_bytes += request.ByteSize() + reply.ByteSize()
         if not reply.is_kept:
             self._failed_owners.setdefault(owner, PeerError(owner, "has not confirmed that it has them"))
+        elif self._replica.can_drop and not reply.has_system_table:  # Its ID is that of its host.
+            self._failed_owners[owner] = PeerError(owner, _NO_ID_REASON)
 
 
 def _describe_doubt(store_ids: Mapping[str, int], endpoints: Sequence[str]) -> str:
     """Return the reason if rule 5 does not hold for one of ``endpoints``."""
     for endpoint in endpoints:
         if not (store_id := store_ids.get(endpoint)):
-            return f"the store of {endpoint} has no ID; give it a system_table, after an upgrade if it runs 0.4.0"
+            return f"{endpoint} {_NO_ID_REASON}"
         if len(sharing := sorted(other for other, other_id in store_ids.items() if other_id == store_id)) > 1:
             return (
                 f"{sharing[0]} and {sharing[1]} have the same store ID; run only one node on each database, and if one "

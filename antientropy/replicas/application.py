@@ -265,33 +265,40 @@ class StoreAdapter:
 
     async def scan(self, handle_batch: Callable[[Columns], None], count_rows: Callable[[int], None]) -> None:
         """Pass all rows to ``handle_batch`` in a worker thread, or raise ``StoreError``."""
+        first_bytes: set[int] = set()
 
         def consume(open_rows: Callable[[], Rows]) -> None:
             with closing(_iterate(open_rows)) as rows:
                 for batch in _encode_batches(rows, count_rows):
                     if self.key_type is not None:
-                        self.key_type.check_scanned_keys(batch[0])
+                        first_bytes.update(key[0] for key in batch[0])
                     handle_batch(batch)
 
         while _running_drops and (self._get_endpoint(), self.keyspace) in _running_drops:
             await asyncio.sleep(_DROP_POLL_SECONDS)
             count_rows(0)  # This ends a scan that is no longer needed.
         try:
-            if not is_async(self._scan):
-                await run_blocking(consume, self._scan)  # A cursor may be bound to the thread that opened it.
-                return
-            rows = self._scan()
-            if inspect.isawaitable(rows):
-                rows = await rows
-            if isinstance(rows, AsyncIterable):
-                await _consume_async(rows, lambda batch: consume(lambda: batch))
-            else:
-                await run_blocking(consume, lambda: rows)
+            await self._read_rows(consume)
+            if self.key_type is not None:
+                await run_blocking(self.key_type.check_scanned_keys, first_bytes)
         except StoreError:
             raise
         except Exception as error:
             logger.exception("keyspace %s: scan() failed", self.keyspace)
             raise ScanError(f"scan() raised {error!r:.300} {LOG_HINT}") from None
+
+    async def _read_rows(self, consume: Callable[[Callable[[], Rows]], None]) -> None:
+        """Call ``scan``, and pass its rows to ``consume`` in a worker thread."""
+        if not is_async(self._scan):
+            await run_blocking(consume, self._scan)  # A cursor may be bound to the thread that opened it.
+            return
+        rows = self._scan()
+        if inspect.isawaitable(rows):
+            rows = await rows
+        if isinstance(rows, AsyncIterable):
+            await _consume_async(rows, lambda batch: consume(lambda: batch))
+        else:
+            await run_blocking(consume, lambda: rows)
 
     async def merge(self, rows: Sequence[SpoolRow]) -> BaseException | None:
         """Pass one or more rows to ``merge``.

@@ -360,9 +360,17 @@ class BaseReplica(ABC):
     async def identify(self) -> None:
         """Update ``store_id``, or raise ``StoreError``."""
 
-    async def keep(self, tokens: Sequence[int]) -> None:  # noqa: ARG002 - no row of an application is here
-        """Raise ``StoreError`` unless the store that was scanned has the rows that another node is about to drop."""
-        raise StoreError("it is a row store, which cannot take over the rows of an ApplicationStore")
+    def list_scanned_tokens(self, token_range: TokenRange) -> list[int]:  # noqa: ARG002 - a row store has no scan
+        """Return the ascending tokens of the rows that :meth:`prepare` has found in a range."""
+        return []
+
+    async def keep(self, tokens: Sequence[int]) -> bool:  # noqa: ARG002 - its index does not lag
+        """Raise ``StoreError`` unless the store has the rows that another node is about to give up.
+
+        Returns:
+            Whether a system table has shown that it is still the store that was scanned.
+        """
+        return False
 
     async def drop(self, token_range: TokenRange, check_turn: Callable[[], None], check_owners: OwnerCheck) -> int:  # noqa: ARG002 - none is
         """Offer the rows of a range to the application for removal, and return their number."""

@@ -83,12 +83,19 @@ class ScannedReplica(BaseReplica):
         """Read the ID from the system table. Raise ``StoreError`` if the database belongs to another cluster."""
         self.store_id = await self.application.read_store_id()
 
-    async def keep(self, tokens: Sequence[int]) -> None:
-        """Write the rows at ``tokens`` to the store, and raise ``StoreError`` unless it is the one that was scanned."""
-        if not self.application.has_system_table:
-            raise StoreError("its store has no ID; give it a system_table")
+    def list_scanned_tokens(self, token_range: TokenRange) -> list[int]:
+        """Return the ascending tokens of the rows of a range."""
+        return sorted({token for part in self.store.read().digests([token_range]) for token in part.tokens.tolist()})
+
+    async def keep(self, tokens: Sequence[int]) -> bool:
+        """Write the rows at ``tokens`` to the store, and raise ``StoreError`` unless it is the one that was scanned.
+
+        Returns:
+            Whether the store has a system table, without which that cannot be checked.
+        """
         await self.store.merge_again(tokens)
         await self._check_identity()
+        return self.application.has_system_table
 
     async def _check_identity(self) -> None:
         await self.identify()
@@ -97,15 +104,15 @@ class ScannedReplica(BaseReplica):
 
     async def drop(self, token_range: TokenRange, check_turn: Callable[[], None], check_owners: OwnerCheck) -> int:
         """Pass the scanned rows of a range to the application's ``drop``, and return their number."""
-        reader = self.store.read()
-        tokens = [token for part in reader.digests([token_range]) for token in part.tokens.tolist()]
-        batches = iter_batches(reader.batch_at, sorted(set(tokens)), MERGE_ROWS_MAX)
+        count = 0
+        batches = iter_batches(self.store.read().batch_at, self.list_scanned_tokens(token_range), MERGE_ROWS_MAX)
         while batch := await run_blocking(next, batches, None):
             await check_owners(sorted(set(batch.headers.tokens.tolist())))
             await self._check_identity()  # This node may have been connected to the database of an owner since.
             rows = zip(batch.keys, batch.headers.versions.tolist(), batch.values, strict=True)
             await self.application.drop(sorted(rows), check_turn)
-        return len(tokens)
+            count += len(batch)
+        return count
 
     async def release(self, lease: Lease) -> None:
         """Delete the copy and the index."""
@@ -126,7 +133,8 @@ class ScannedReplica(BaseReplica):
     @property
     def key_type(self) -> str:
         """The name of the type that all keys must have, or an empty string."""
-        return "" if self.application.key_type is None else self.application.key_type.name
+        key_type = self.application.key_type
+        return "" if key_type is None else key_type.name or key_type.named_elsewhere
 
     @property
     def merge_counts(self) -> MergeCounts:

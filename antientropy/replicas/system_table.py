@@ -6,6 +6,7 @@ Key                    Value
 ``cluster``            the name of the first cluster that has used the database
 ``id``                 a random ID, which a copy of the database shares
 ``key_type:KEYSPACE``  ``str``, ``bytes`` or ``int``; see :mod:`antientropy.replicas.key_type`
+``key_type``           the same from a process without a service, or ``unknown``
 =====================  =================================================================================
 
 These are stored data. The library adds entries, and only an operator deletes one. All functions block.

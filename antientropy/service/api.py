@@ -176,6 +176,8 @@ class RepairService:
             gossiper.attach(self._run_with_member)
             gossiper.add_service(self._join_server)
             services_by_gossiper[id(gossiper)] = self
+            if self.membership.allows_stray_rows:
+                gossiper.environment.handoffs.append(lambda: self._departure.hand_off())  # noqa: PLW0108 - it changes
 
     @property
     def keyspaces(self) -> tuple[str, ...]:
@@ -209,6 +211,7 @@ class RepairService:
         )
         self.peer_service, self._running = PeerService(self.node), RunningRepairs(self.node)
         self._maintenance = Maintenance(self.node, self._running.is_repairing)
+        self._departure = Departure(self)
 
     def _create_replica(self, keyspace: str) -> BaseReplica:
         store, needs_all_rows = self._stores[keyspace]
@@ -250,9 +253,6 @@ class RepairService:
             raise LifecycleError("repair needs a member with the gRPC transport or a MemoryTransport")
         await self._start_node()
         remove_metrics = member.metrics.add_source(self.metrics.samples, TEXTS)
-        departure = Departure(self)
-        if self.membership.allows_stray_rows:
-            member.environment.handoffs.append(departure.hand_off)
         try:
             if self._resumes_scheduler:
                 await self.scheduler.start()
@@ -261,7 +261,7 @@ class RepairService:
             remove_metrics()
             self._resumes_scheduler = self.scheduler is not None and self.scheduler.is_running
             await self.stop()
-            await departure.stop()
+            await self._departure.stop()
 
     async def start(self) -> None:
         """Serve ``listen`` if it is set, and start the background tasks, so that repairs can run. This is idempotent.

@@ -5,8 +5,8 @@ These rules hold:
 1. The placement must omit the node. Otherwise its rows have no other owners, and writes would keep arriving.
 2. The first repair of each keyspace drops no row of the node. If it fails, the node stays with all of its rows.
 3. A repair of the whole ring follows, because the other nodes may have to exchange partitions too. It may be partial.
-4. A write that was on its way may have missed those scans, so at least one more repair follows. A store with ``drop``
-   is repaired until its scan is empty.
+4. Those scans may have missed a write that was on its way, or may lag behind the database. At least one more repair
+   therefore follows some seconds after the last write was due. A store with ``drop`` is repaired until it is empty.
 5. In rules 2 and 4, only the owners of the node's rows participate, so no other node that is down blocks the leave.
 6. If the node stays, it fetches the writes that have gone to other nodes meanwhile, and any rows that it has dropped.
 """
@@ -30,9 +30,13 @@ logger = get_logger(__name__)
 #: How long the placement may take to follow a change of the node's status.
 _PLACEMENT_WAIT_SECONDS: Final = 10.0
 _PLACEMENT_POLL_SECONDS: Final = 0.2
+#: The time from the change of the placement to the last scan of rule 4.
+_SETTLE_SECONDS: Final = 5.0
 #: The number of repairs in each step, and the pause after one that has failed. Other nodes may learn of the ring late.
 _ATTEMPTS_MAX: Final = 5
 _RETRY_SECONDS: Final = 2.0
+#: The time after which a failed repair is not repeated, because one that waits for a hanging store takes minutes.
+_RETRYING_SECONDS_MAX: Final = 30.0
 #: A node that owns nothing is the primary of no partition, so this selects exactly those in which it has rows.
 _OWN_ROWS: Final = RepairOptions(primary_only=True)
 
@@ -48,24 +52,23 @@ class Departure:
         self._service, self._node = service, service.node
         self._lock = asyncio.Lock()
         self._return_task: asyncio.Task[None] | None = None
+        self._has_left_placement = False
 
     async def hand_off(self) -> str:
         """Apply the rules, and return the reason if the node must stay."""
         async with self._lock:
             await self.stop()
-            self._node.keeps_stray_rows = True
+            self._node.keeps_stray_rows, has_succeeded = True, False
             try:
                 await self._leave_placement()
-                try:
-                    await self._move_rows()
-                except BaseException:
-                    if not self._node.is_stopped:
-                        self._return_task = asyncio.create_task(self._return_to_ring(), name="antientropy return")
-                    raise
+                await self._move_rows()
+                has_succeeded = True
             except RepairError as error:
                 return str(error)
             finally:
                 self._node.keeps_stray_rows = False
+                if self._has_left_placement and not (has_succeeded or self._node.is_stopped):
+                    self._return_task = asyncio.create_task(self._return_to_ring(), name="antientropy return")
         return ""
 
     async def stop(self) -> None:
@@ -81,22 +84,36 @@ class Departure:
                 f"the placement still names {self._node.membership.local_endpoint} as an owner; take the node out of "
                 "the placement first, or let the placement omit the members whose status is LEAVING"
             )
+        self._has_left_placement = True
 
     async def _move_rows(self) -> None:
+        clock, problems = asyncio.get_running_loop().time, []
+        settled_at = clock() + _SETTLE_SECONDS
         for keyspace in self._service.keyspaces:
-            await self._repair(keyspace, _OWN_ROWS)
+            try:
+                await self._repair(keyspace, _OWN_ROWS)
+            except _HandoffError as error:  # A forced leave must still move the rows of the other keyspaces.
+                problems.append(str(error))
+        if problems:
+            raise _HandoffError("; ".join(problems))
         self._node.keeps_stray_rows = False
+        for keyspace in self._service.keyspaces:
+            await self._repair_ring(keyspace)
+        await asyncio.sleep(settled_at - clock())
         for keyspace in self._service.keyspaces:
             await self._empty(keyspace)
         if self._is_owner():
             raise _HandoffError("the placement names this node as an owner again")
 
-    async def _empty(self, keyspace: str) -> None:
-        """Apply rules 3 and 4."""
+    async def _repair_ring(self, keyspace: str) -> None:
+        """Apply rule 3."""
         if (result := await self._service.run(keyspace)).state is RepairState.CANCELLED:
             raise _HandoffError(result.message)
         if result.state is not RepairState.COMPLETED:
             logger.warning("the ring needs a repair after this node has left: %s", result.message)
+
+    async def _empty(self, keyspace: str) -> None:
+        """Apply rule 4."""
         for attempt in range(_ATTEMPTS_MAX):
             if not (await self._repair(keyspace, _OWN_ROWS)).rows_dropped:
                 return
@@ -108,11 +125,13 @@ class Departure:
 
     async def _repair(self, keyspace: str, options: RepairOptions) -> RepairUpdate:
         """Return the result of the first repair that completes, or raise ``RepairError``."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + _RETRYING_SECONDS_MAX
         for attempt in range(_ATTEMPTS_MAX):
             await asyncio.sleep(_RETRY_SECONDS if attempt else 0)
             if (result := await self._service.run(keyspace, options)).state is RepairState.COMPLETED:
                 return result
-            if result.state is RepairState.CANCELLED:
+            if result.state is RepairState.CANCELLED or clock() > deadline:
                 break
         raise _HandoffError(f"the rows of keyspace {keyspace} are not on all of their owners ({result.message})")
 

@@ -1219,16 +1219,20 @@ class KeepResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     IS_KEPT_FIELD_NUMBER: _builtins.int
+    HAS_SYSTEM_TABLE_FIELD_NUMBER: _builtins.int
     is_kept: _builtins.bool
     """True in the last message. The scanned store has then accepted a write of each row."""
+    has_system_table: _builtins.bool
+    """Whether its `store_id` comes from a system table, and has been read again."""
     def __init__(
         self,
         *,
         is_kept: _builtins.bool = ...,
+        has_system_table: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_kept", b"is_kept"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_system_table", b"has_system_table", "is_kept", b"is_kept"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -45,6 +45,8 @@ async def hand_off(instance: Instance, timeout_seconds: float, *, force: bool) -
 async def _run_handoffs(instance: Instance, *, force: bool) -> None:
     for handoff in instance.handoffs:
         problem = await run_on_loop(instance.calls.get_handler_loop(), handoff())
+        if problem and instance.runner.engine.local.status == Status.BOOT:
+            problem += "; a member with the status BOOT cannot announce LEAVING"
         if problem and not force:
             raise LifecycleError(f"cannot leave: {problem}. This node stays. A forced leave may lose rows")
         if problem:

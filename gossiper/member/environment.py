@@ -24,7 +24,7 @@ class Environment:
         locate: A function that returns the path to use for one of the application's. Only a sandbox changes it.
         is_searching: A function that returns True while the member may have yet to learn of others that are running.
         is_stop_interrupted: A function that returns True once the application has given up waiting for the stop.
-        handoffs: The steps that precede a leave. An attachment adds its own when it starts.
+        handoffs: The steps whose failure prevents a leave. Add one before the start, so that no leave overtakes it.
     """
 
     memory_network: MemoryNetwork | None

@@ -13,7 +13,6 @@ from contextlib import suppress
 from enum import Enum, auto
 
 from gossiper.errors import DeliveryError, NotRunningError
-from gossiper.member.environment import Handoff
 from gossiper.member.hosting.attachments import Attachments
 from gossiper.member.hosting.direct_calls import DirectCalls
 from gossiper.member.hosting.jobs import TaskJobs, ThreadJobs
@@ -50,7 +49,7 @@ class Instance:
         """Whether the exit of the interpreter has stopped this instance."""
         self.is_stop_interrupted = False
         """Whether a call of :meth:`stop` has been cancelled, as by a second Ctrl-C. Attachments should then hurry."""
-        self.handoffs: list[Handoff] = []
+        self.handoffs = registrations.handoffs
         self.runner = runner
         self.calls = DirectCalls(runner, registrations, lambda: self._application_loop or get_handler_loop())
         self.attachments = Attachments(runner, loop, self.calls, registrations.attachments)

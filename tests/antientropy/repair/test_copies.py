@@ -78,7 +78,7 @@ def test_copied_database_takes_over_rows_once_it_has_its_own_id() -> None:
 @pytest.mark.parametrize("has_gossip", [False, True])
 async def test_owner_without_a_table_is_no_copy(has_gossip: bool) -> None:
     rows: list[Any] = [("city", 1, "Paris")]
-    stores = ApplicationStore(rows.copy, rows.extend, drop=fail, system_table={}), ApplicationStore(rows.copy, fail)
+    stores = ApplicationStore(rows.copy, rows.extend, drop=fail, system_table={}), ApplicationStore(rows.copy, len)
     async with AsyncExitStack() as stack:
         endpoints, services = [f"127.0.0.1:{stack.enter_context(reserve_port())}" for _ in stores], []
         for store, endpoint in zip(stores, endpoints, strict=True):
@@ -141,7 +141,12 @@ def test_each_owner_merges_each_stray_row_once_however_slowly() -> None:
         nodes = a, b, c = await start(cluster, 3, "ab", 2)
         set_ring(nodes, "bc")
         merged: dict[str, Rows] = {"b": [], "c": []}
-        b.hooks["merge"] = lambda rows: merged["b"].extend(rows) or asyncio.sleep(30)  # type: ignore[func-returns-value]
+
+        async def merge_slowly(rows: Rows) -> None:
+            merged["b"] += rows
+            await asyncio.sleep(30 if len(merged["b"]) < 4 else 0)
+
+        b.hooks["merge"] = merge_slowly
         c.hooks["merge"] = merged["c"].extend
         assert (await a.repair()).state is RepairState.COMPLETED
         assert (
@@ -175,8 +180,8 @@ async def test_rows_do_not_cross_clusters(peer_cluster: str, has_row_store: bool
 
 
 def test_every_call_that_opens_something_names_the_cluster() -> None:
-    types = {"Scan": pb.ScanRequest, "Validate": pb.ValidateRequest, "Recall": pb.RecallRequest}
-    types |= {"Compare": pb.CompareRequest, "Repair": admin_pb2.RepairRequest}  # type: ignore[dict-item]
+    types: dict[str, Any] = {"Scan": pb.ScanRequest, "Validate": pb.ValidateRequest, "Recall": pb.RecallRequest}
+    types |= {"Compare": pb.CompareRequest, "Repair": admin_pb2.RepairRequest}
 
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
-from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -19,6 +19,7 @@ from antientropy import (
     Replicator,
 )
 from antientropy.limits import VALUE_BYTES_CEILING
+from antientropy.replicas import key_type
 from antientropy.replicator.replicas import Stores
 from gossiper import AsyncGossiper, Gossiper
 from gossiper.testing import MemoryCluster
@@ -158,7 +159,7 @@ def test_key_that_no_repair_can_move_has_no_partition(key: Any) -> None:
             store.partition_of(key)
 
 
-@pytest.mark.parametrize("evidence", ["store", "class", "table", "peer", "scan"])
+@pytest.mark.parametrize("evidence", ["store", "class", "worker", "table", "peer", "scan"])
 def test_no_row_moves_if_a_database_changes_the_type_of_a_key(evidence: str) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
@@ -169,7 +170,9 @@ def test_no_row_moves_if_a_database_changes_the_type_of_a_key(evidence: str) -> 
                 node.system_table["key_type:kv"] = "int"
             elif evidence == "scan":
                 node.rows |= dict[Any, Any]({1: (1, "v")})
-        for store in {"store": [a.store], "class": [ApplicationStore], "peer": [c.store]}.get(evidence, []):
+        worker = ApplicationStore(list, print, drop=print, system_table=a.system_table)  # It has no service.
+        callers: dict[str, Any] = {"store": a.store, "worker": worker, "class": ApplicationStore, "peer": c.store}
+        if store := callers.get(evidence):
             store.partition_of(1)
         before = [node.rows.copy() for node in nodes]
         for node in nodes:
@@ -200,15 +203,39 @@ def test_keys_of_each_type_are_handed_off(key: Any) -> None:
             a.store.partition_of(b"1" if key == "1" else "1")
 
 
-def test_wrong_first_key_after_a_restart_does_not_replace_the_stored_type() -> None:
+def test_wrong_first_key_after_a_restart_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_type, "_SAVE_SECONDS_MAX", 60)
+
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         (a,) = await start(cluster, 1, "a")
         a.system_table["key_type:kv"] = "str"
-        with suppress(TypeError):
+        with pytest.raises(TypeError):
             a.store.partition_of(1)
         assert (await a.repair()).state is RepairState.COMPLETED
         assert a.store.partition_of(KEYS[0]) in range(256)
+
+
+async def test_table_is_not_written_while_a_cursor_or_a_caller_holds_the_database() -> None:
+    lock, table = threading.Lock(), MinimalTable()
+    setdefault = table.setdefault
+
+    def scan() -> Any:
+        with lock:
+            yield from ((f"k{number}", 1, "v") for number in range(5000))
+
+    def set_under_lock(key: str, value: str) -> str:
+        assert lock.acquire(timeout=20)
+        lock.release()
+        return setdefault(key, value)
+
+    vars(table)["setdefault"] = set_under_lock
+    with lock:
+        assert ApplicationStore(scan, print, drop=print, system_table=table).partition_of("k") in range(256)
+    assert await asyncio.to_thread(table.has_key_type.wait, 60)
+    store = ApplicationStore(scan, print, drop=print, system_table=table)
+    async with RepairService({"kv": store}, FixedMembership("127.0.0.1:1", [])) as service:
+        assert (await service.run("kv")).state is RepairState.COMPLETED
 
 
 def test_keyspaces_that_share_a_table_have_their_own_types() -> None:
@@ -222,7 +249,7 @@ def test_keyspaces_that_share_a_table_have_their_own_types() -> None:
 
 @pytest.mark.parametrize(("limit", "is_moved"), [({}, False), ({"value_bytes_max": VALUE_BYTES_CEILING}, True)])
 def test_large_value_moves_if_the_limit_is_raised(limit: dict[str, Any], is_moved: bool) -> None:
-    row, services = ("large", 1, "x" * (VALUE_BYTES_CEILING - 1)), []
+    row, services = ("large", 1, "x" * (VALUE_BYTES_CEILING - 1)), list[RepairService]()
     tables: list[list[Any]] = [[row], []]
 
     @in_cluster

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -169,7 +171,12 @@ def test_stop_hands_nothing_off_and_ends_a_leave() -> None:
         await cluster.stop(c.member)
         assert a.scan_count == b.scan_count == c.scan_count == 0
         rows, is_scanning = a.rows.copy(), asyncio.Event()
-        b.hooks["scan"] = lambda _: is_scanning.set() or asyncio.Event().wait()  # type: ignore[func-returns-value]
+
+        async def hang(_: Rows) -> None:
+            is_scanning.set()
+            await asyncio.Event().wait()
+
+        b.hooks["scan"] = hang
         leave = asyncio.create_task(a.member.leave())
         await is_scanning.wait()
         await cluster.stop(a.member)
@@ -211,3 +218,62 @@ def test_all_keyspaces_leave_together_also_without_drop() -> None:
         await members[0].leave()
 
     assert (set(tables["b first"]), tables["b second"], tables["a first"]) == ({("x", 1, "v")}, [("y", 1, "v")], [])
+
+
+def serve(member: AsyncGossiper, stores: dict[str, ApplicationStore], owners: str) -> None:
+    RepairService(stores, placement=lambda _: [ENDPOINTS[name] for name in owners], gossiper=member)
+
+
+def test_node_that_is_still_starting_stays() -> None:
+    members: list[AsyncGossiper] = []
+
+    @asynccontextmanager
+    async def open_slowly(_: AsyncGossiper) -> AsyncIterator[None]:
+        await asyncio.sleep(5)
+        yield
+
+    def attach(member: AsyncGossiper) -> None:
+        members.append(member)
+        member.attach(open_slowly)
+        serve(member, {"kv": ApplicationStore(list, len)}, "b")
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        starting = asyncio.create_task(cluster.start_node(ENDPOINTS["a"], setup=attach))
+        await cluster.wait_until(lambda: members and members[0].has_joined)
+        with pytest.raises(LifecycleError, match="not running"):
+            await members[0].leave()
+        await starting
+
+
+@pytest.mark.parametrize("lagging", ["owner", "leaver"])
+def test_scan_that_lags_loses_no_row_of_a_store_without_drop(lagging: str) -> None:
+    row, scanned, merged = ("city", 1, "Paris"), list[Any](), list[Any]()
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stale = [row] if lagging == "owner" else merged
+        owner = ApplicationStore(lambda: set(stale), merged.extend)
+        await cluster.start_node(ENDPOINTS["b"], setup=lambda g: serve(g, {"kv": owner}, "b"))
+        leaver = ApplicationStore(scanned.copy, fail)
+        member = await cluster.start_node(ENDPOINTS["a"], setup=lambda g: serve(g, {"kv": leaver}, "b"))
+        await cluster.converged()
+        asyncio.get_running_loop().call_later(0 if lagging == "owner" else 4.9, scanned.append, row)
+        await member.leave()
+
+    assert set(merged) == {row}
+
+
+def test_forced_leave_moves_each_keyspace_to_the_owners_that_run() -> None:
+    merged: dict[str, list[Any]] = {"first": [], "second": []}
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        owner = {name: ApplicationStore(rows.copy, rows.extend) for name, rows in merged.items()}
+        await cluster.start_node(ENDPOINTS["b"], setup=lambda g: serve(g, owner, "bc"))
+        leaver = {name: ApplicationStore([(name, 1, "v")].copy, fail) for name in merged}
+        member = await cluster.start_node(ENDPOINTS["a"], setup=lambda g: serve(g, leaver, "bc"))
+        await cluster.converged()
+        await member.leave(force=True)
+
+    assert merged == {name: [(name, 1, "v")] for name in merged}
