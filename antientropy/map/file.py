@@ -17,7 +17,7 @@ from typing import Final
 from antientropy.core.rows import Row
 from antientropy.errors import MapError
 from peerkit import system
-from peerkit.files import create_directory
+from peerkit.files import create_directory, make_private
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
@@ -87,6 +87,8 @@ class MapFile:
                 self._create()
             if system.is_alias(self._path):  # Two maps would mix their rows, and reading a device can hang.
                 raise MapError("storage", f"{self._path} names a device or the file of another map; rename this map")
+            for suffix in "", "-journal":
+                make_private(f"{self._path}{suffix}")
             self._status, self._last_sequence = self._path.stat(), 0
             uri = f"{self._path.as_uri()}?mode=rw"
             self._connection = sqlite3.connect(

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +28,7 @@ from peerkit.cli import (
     split_commas,
     trace_option,
 )
+from peerkit.files import make_private
 from peerkit.logs import format_rfc3339
 from peerkit.settings import SettingsError, build, read_toml
 from peerkit.tls.secret import generate_secret
@@ -213,16 +216,18 @@ def load_config(file: Path | None, options: Mapping[str, Any], option_names: Map
 
 
 @gossiper.command(
-    epilog=format_examples(
-        "gossiper secret", "export GOSSIPER_SECRET=$(gossiper secret)", "(umask 077; gossiper secret > secret)"
-    )
+    epilog=format_examples("gossiper secret", "export GOSSIPER_SECRET=$(gossiper secret)", "gossiper secret > secret")
 )
 @output_option
 def secret(*, output: str) -> None:
     """Print a new secret for a cluster.
 
-    Everyone who has it can join the cluster, administer it, and read and write its data.
+    Everyone who has it can join the cluster, administer it, and read and write its data. If the output is
+    an empty file, the file is closed to other users.
     """
+    with suppress(OSError):  # The output may not be a file.
+        if not os.fstat(descriptor := sys.stdout.fileno()).st_size:  # A file with other content keeps its mode.
+            make_private(descriptor)
     new_secret = generate_secret()
     print_result(output, {"secret": new_secret}, new_secret)
 

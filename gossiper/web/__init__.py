@@ -5,9 +5,9 @@ Mount it in your web framework, or serve it with :class:`WebListener`::
     page = WebPage(g)
     listener = WebListener(page, "127.0.0.1:7300")
 
-The application is read-only, but it exposes everything that members publish. Keep it on loopback or behind your own
-authentication, even if the member uses TLS. Wherever it is mounted, it rejects host names other than the member's own
-and those in the setting ``web_hosts``, to prevent DNS rebinding.
+The application is read-only, and has no password. It shows the values that applications have published only through a
+:class:`WebListener` on loopback. Wherever it is mounted, it rejects host names other than the member's own and those in
+the setting ``web_hosts``, to prevent DNS rebinding.
 
 =============  =====================================================================================================
 ``/``          the live status page, with the members, the failure detector, the leaders, their jobs and recent events
@@ -40,7 +40,7 @@ from gossiper.explain.text import format_explanation
 from gossiper.member.gossiper import AsyncGossiper, Gossiper
 from gossiper.member.protocol.peer_views import collect_views
 from gossiper.member.protocol.reports import job_to_dict
-from gossiper.web.history import INTERNAL_PREFIX, EventHistory
+from gossiper.web.history import INTERNAL_PREFIX, PUBLIC_KEYS, EventHistory
 from peerkit import http
 from peerkit.http import SECURITY_HEADERS, RequestGuard, WebListener, respond, serve_metrics
 
@@ -179,23 +179,23 @@ class WebPage(RequestGuard):
         text = format_explanation(explanation, _EXPLANATION_WIDTH)
         return respond(start_response, "200 OK", "text/plain; charset=utf-8", text)
 
-    def _serve_events(self, _: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+    def _serve_events(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         try:
             events = self._node.events()
         except NotRunningError:
             return respond(start_response, "503 Service Unavailable", "text/plain", "the node is starting\n")
         events.discard_pending()
         start_response("200 OK", [("Content-Type", "text/event-stream"), *SECURITY_HEADERS])
-        return self._stream_updates(events.batch)
+        return self._stream_updates(events.batch, is_private=http.is_on_loopback(environ))
 
-    def _stream_updates(self, next_batch: Callable[[float], list[Any] | None]) -> Iterator[bytes]:
+    def _stream_updates(self, next_batch: Callable[[float], list[Any] | None], *, is_private: bool) -> Iterator[bytes]:
         """Yield server-sent events: all parts of the page, then each part that changes, until the member stops."""
         last_sent: dict[str, str] = {}
         events: list[Any] | None = []
         while events is not None:
             members = [view for view in self._node.members() if view.status not in GONE_STATUSES]
             parts = {
-                "members": json.dumps(self._describe_members(members)),
+                "members": json.dumps(self._describe_members(members, is_private=is_private)),
                 "jobs": json.dumps([job_to_dict(report) for report in self._node.jobs()]),
                 "views": self._views_cache.get_json(
                     max(_VIEWS_REFRESH_SECONDS_MIN, _VIEWS_REFRESH_SECONDS_PER_MEMBER * len(members)),
@@ -205,7 +205,7 @@ class WebPage(RequestGuard):
                 "repairs": self._repairs_cache.get_json(_REPAIRS_REFRESH_SECONDS),
                 "ring": self._ring_cache.get_json(_RING_REFRESH_SECONDS),
                 # Sending the whole history means that a client that reconnects neither misses nor repeats an event.
-                "events": json.dumps(self._history.list_events()),
+                "events": json.dumps(self._history.list_events(has_values=is_private)),
             }
             changed_parts = {name: text for name, text in parts.items() if last_sent.get(name) != text}
             last_sent |= changed_parts
@@ -218,7 +218,7 @@ class WebPage(RequestGuard):
                 events += next_batch(0) or []
         yield b"event: stopped\ndata: null\n\n"
 
-    def _describe_members(self, members: Sequence[EndpointView]) -> dict[str, object]:
+    def _describe_members(self, members: Sequence[EndpointView], *, is_private: bool) -> dict[str, object]:
         node = self._node
         return {
             "cluster": node.config.cluster_name,
@@ -232,7 +232,9 @@ class WebPage(RequestGuard):
                     "reason": view.health_reason,
                     "generation": view.generation,
                     "values": {
-                        key: view.metadata[key] for key in sorted(view.metadata) if not key.startswith(INTERNAL_PREFIX)
+                        key: view.metadata[key]
+                        for key in sorted(view.metadata)
+                        if key in PUBLIC_KEYS or (is_private and not key.startswith(INTERNAL_PREFIX))
                     },
                 }
                 for view in members

@@ -23,6 +23,8 @@ KEYS_PER_EVENT_MAX: Final = 8
 VALUE_CHARS_MAX: Final = 100
 #: The prefix of the keys that kvstore publishes for its own use.
 INTERNAL_PREFIX: Final = "kvstore."
+#: The keys whose values any visitor may see. Those of an application may be confidential, such as a database's URL.
+PUBLIC_KEYS: Final = frozenset(ApplicationState) - {ApplicationState.LOAD}
 
 
 class EventHistory:
@@ -53,10 +55,20 @@ class EventHistory:
     def close(self) -> None:
         """Do nothing. The history is created before its member starts, and remains readable after it stops."""
 
-    def list_events(self) -> list[dict[str, Any]]:
-        """Return the recorded events as JSON-compatible dicts, newest first."""
+    def list_events(self, *, has_values: bool = True) -> list[dict[str, Any]]:
+        """Return the recorded events as JSON-compatible dicts, newest first, with or without applications' values."""
         entries = [*self._cluster_events.copy(), *self._application_events.copy()]
+        if not has_values:
+            entries = [shown for entry in entries if (shown := _remove_private_values(entry))]
         return sorted(entries, key=lambda entry: -entry["number"])
+
+
+def _remove_private_values(entry: dict[str, Any]) -> dict[str, Any] | None:
+    """Return what any visitor may see of an event, or None."""
+    if "values" not in entry:
+        return entry
+    values = {key: value for key, value in entry["values"].items() if key in PUBLIC_KEYS}
+    return entry | {"values": values, "omitted": 0} if values else None
 
 
 def _is_shown(key: str) -> bool:

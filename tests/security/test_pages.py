@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 from wsgiref.simple_server import make_server
 
+import httpx
 import pytest
 from certificates import Authority
 from kv_nodes import InProcessNodes
@@ -113,6 +114,22 @@ def test_cluster_page_does_not_give_its_token_to_a_foreign_host_name() -> None:
     with closing(_listen(ClusterPage([]), 0)) as listener:
         assert_rejects_foreign_hosts(listener.address, "localhost", ("/", "/do"))
         assert '"token"' in get(listener.address, "/")[1]
+
+
+def test_cluster_page_gives_its_token_only_to_a_visitor_who_has_one() -> None:
+    page = ClusterPage([])
+    with (
+        closing(_listen(page, 0)) as listener,
+        httpx.Client(base_url=f"http://{listener.address}", trust_env=False) as client,
+    ):
+        launch_path = f"/?token={page.launch_token}"
+        for path, has_token in [
+            *(("/", False), ("/?token=é", False), (f"/?token={page.token}", True)),
+            *((launch_path, True), (launch_path, False)),
+        ]:
+            assert (page.token in client.get(path, follow_redirects=True).text) is has_token, path
+        for token, status in ("", 403), (page.token, 400):  # The cluster has no such node.
+            assert client.post("/do", json={"token": token, "node": "node1", "action": "kill"}).status_code == status
 
 
 async def test_store_passes_web_hosts_to_its_page(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
-from antientropy import SharedMap
+from antientropy import LmdbRowStore, SharedMap
 from gossiper import Gossiper, GossipError
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 from peerkit.files import replace_file
@@ -67,6 +67,53 @@ def test_everything_that_members_write_is_private(
             flags["key"] = 1
             eventually(lambda: list(tmp_path.rglob("shop.jobs")))
     assert_private(tmp_path, "*.pem", "*.identity", "*.peers", "gossip.jobs", "*.lock", "*.sqlite3")
+
+
+def open_files_to_others(root: Path) -> None:
+    for path in root.rglob("*"):
+        if path.is_file():
+            path.chmod(0o666)
+
+
+@pytest.mark.parametrize("has_modes", [True, False])
+def test_restored_files_become_private(has_modes: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def write(key: str) -> set[str]:
+        with LmdbRowStore(tmp_path / "rows") as store:
+            store.put(key.encode(), b"4111", version_min=1)
+        flags = SharedMap(member := create_member(data_dir=tmp_path / "member"), "flags", path=tmp_path / "maps")
+        with member:
+            flags[key] = "confidential"
+            return set(flags)
+
+    def reject(*_: object, **__: object) -> None:
+        raise PermissionError
+
+    write("first")
+    (tmp_path / "member" / "gossip.jobs").write_text("{}")
+    open_files_to_others(tmp_path)
+    if not has_modes:
+        monkeypatch.setattr(os, "chmod", reject)
+    assert write("second") == {"first", "second"}
+    if has_modes:
+        assert_private(tmp_path, "data.mdb", "*.sqlite3", "gossip.jobs")
+
+
+@pytest.mark.slow
+def test_restored_data_directory_of_a_store_becomes_private(tmp_path: Path, cluster_factory: ClusterFactory) -> None:
+    (node,) = cluster_factory(1)
+    assert node.stop() == 0
+    open_files_to_others(tmp_path)
+    node.start()
+    assert node.stop() == 0
+    assert_private(tmp_path, "data.mdb", "*.jsonl")
+
+
+@pytest.mark.parametrize(("content", "mode"), [("", 0o600), ("OTHER=setting\n", 0o666)])
+def test_new_file_of_a_secret_is_private(content: str, mode: int, tmp_path: Path) -> None:
+    (path := tmp_path / "secret").write_text(content)
+    with path.open("a") as file:
+        subprocess.run([sys.executable, "-m", "gossiper", "secret"], stdout=file, check=True, timeout=60)
+    assert (stat.S_IMODE(path.stat().st_mode), len(path.read_text()) > len(content)) == (mode, True)
 
 
 @pytest.mark.slow

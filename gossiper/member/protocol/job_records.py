@@ -20,7 +20,7 @@ from gossiper.coordination.roles import format_rows
 from gossiper.core.model.versions import Now
 from gossiper.errors import LocalStateError
 from gossiper.limits import JOB_RECORDS_MAX
-from peerkit.files import FileLock, read_file, replace_file
+from peerkit.files import FileLock, make_private, read_file, replace_file
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.user_directory import StateHomeError, open_user_directory
 
@@ -107,6 +107,7 @@ class RecordFile:
             lock.release()
 
     def _read(self, path: Path) -> dict[str, RunRecord]:
+        make_private(path)
         try:
             text = read_file(path).decode(errors="replace")
         except FileNotFoundError:

@@ -51,7 +51,7 @@ from gossiper.core.state.quarantine import PLACEHOLDER_HEARTBEAT, SavedPeer, rou
 from gossiper.errors import LocalStateError, PeerProtocolError
 from gossiper.limits import INTEGER_MAX, MESSAGE_BYTES_MAX, STATES_PER_MESSAGE_MAX
 from gossiper.wire.codec import decode_saved_states, encode
-from peerkit.files import FileLock, create_directory, read_file, replace_file
+from peerkit.files import FileLock, create_directory, make_private, read_file, replace_file
 from peerkit.logs import get_logger
 from peerkit.system import sync_directory
 
@@ -271,6 +271,8 @@ def _lock_directory(directory: Path) -> FileLock:
         except OSError:
             lock.release()
             raise
+    for file in directory.glob("gossip.*"):
+        make_private(file)
     return lock
 
 

@@ -19,7 +19,7 @@ from typing import Final
 
 from antientropy.errors import StoreError
 from antientropy.stores.base import RowStore
-from peerkit.files import read_file
+from peerkit.files import make_private, read_file
 from peerkit.system import sync_directory, sync_file
 
 #: The name of the file in the gossiper's data directory.
@@ -54,6 +54,7 @@ class CommitMarker:
     def is_store_behind(self, generation: int) -> bool:
         """Return True unless the store, which was last used in ``generation``, is known to have all of its commits."""
         try:
+            make_private(self._path)
             recorded = read_file(self._path).decode(errors="replace")
         except OSError:
             recorded = ""

@@ -8,6 +8,7 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import closing
+from typing import Any
 
 import pytest
 from members import Members, cluster_of
@@ -171,3 +172,26 @@ def test_every_series_is_documented() -> None:
         families = list(member.metrics.collect())
     assert {sample.name for family in families for sample in family.samples} <= names
     assert all(family.documentation != family.name for family in families)
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "mounted"])
+def test_values_of_applications_are_shown_only_on_loopback(host: str) -> None:
+    with Gossiper(GossipConfig.local()) as member:
+        application = WebPage(member)
+        member.publish({"database": "confidential", "DATABASE": "confidential", "LOAD": "confidential"})
+        member.set_health(serving=False, reason="warming up")
+
+        def mount(environ: Any, start_response: Any) -> Any:  # Another server sets only the standard keys.
+            return application({key: environ[key] for key in environ if "peerkit" not in key}, start_response)
+
+        address = "127.0.0.1:0" if host == "mounted" else f"{host}:0"
+        with closing(WebListener(mount if host == "mounted" else application, address)) as listener:
+            live = Browser(listener.address.replace("0.0.0.0", "127.0.0.1")).stream_events()
+            parts = {}
+            while "warming up" not in parts.get("events", ""):
+                name, data = next(live)
+                parts[name] = json.dumps(data)
+            live.close()  # type: ignore[attr-defined]
+    assert "rack1" in parts["members"]
+    shown = {name for name, text in parts.items() if "confidential" in text}
+    assert shown == ({"members", "events"} if host == "127.0.0.1" else set())
