@@ -1,4 +1,4 @@
-"""A member warns if its own host name resolves only to loopback, and a seed names another host."""
+"""A member does not start, or warns, if its own host name resolves only to loopback, and a seed names another host."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from namespaces import require_loopback_network
 
-from gossiper import AsyncGossiper
+from gossiper import AsyncGossiper, LocalStateError
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
 
@@ -21,7 +21,7 @@ HOSTS = {
     "here.example": ["127.0.1.1"],
     "here6": ["::1"],
     "mixed": ["127.0.1.1", "192.0.2.1"],
-    "there": ["192.0.2.2"],
+    "there": ["203.0.113.2"],
 }
 
 
@@ -56,9 +56,8 @@ async def wait_for_warning(caplog: pytest.LogCaptureFixture, seed: str) -> str:
 @pytest.mark.parametrize(
     ("listen", "advertise", "address", "seed"),
     [
-        ("here:0", None, "127.0.1.1", "there"),
         ("here:0", None, "127.0.1.1", "unknown"),
-        ("Here:0", "192.0.2.1:7000", "127.0.1.1", "192.0.2.2"),
+        ("Here:0", "192.0.2.1:7000", "127.0.1.1", "203.0.113.2"),
         ("127.0.0.1:0", "here6:7000", "::1", "[2001:db8::2]"),
     ],
 )
@@ -67,6 +66,14 @@ async def test_name_on_loopback_is_reported(
 ) -> None:
     async with AsyncGossiper("names", plaintext=True, listen=listen, advertise=advertise, seeds=(f"{seed}:7000",)):
         assert f"({address})" in await wait_for_warning(caplog, seed.strip("[]"))
+
+
+@pytest.mark.parametrize("seed", ["there:7000", "203.0.113.2:7000-7019", "file"])
+async def test_member_does_not_start_beside_a_seed_on_another_host(seed: str, tmp_path: Path) -> None:
+    (tmp_path / "seeds").write_text("there:7000")
+    seeds = "here:7000", "unknown:7000", f"file:{tmp_path / 'seeds'}" if seed == "file" else seed
+    with pytest.raises(LocalStateError, match=r"here resolves only to loopback \(127.0.1.1\)"):
+        await AsyncGossiper("names", plaintext=True, listen="here:0", seeds=seeds).start()
 
 
 @pytest.mark.slow
