@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import zlib
 from collections.abc import Iterable
 from typing import Final
@@ -16,9 +17,12 @@ PORTS_PER_CLUSTER: Final = 64
 def choose_ports(cluster_name: str, user_id: int) -> range:
     """Return the loopback ports of a cluster. All versions must agree on the result.
 
-    Adding ``user_id`` instead of hashing it keeps users with consecutive ids apart.
+    Adding ``user_id`` instead of hashing it keeps users with consecutive ids apart. A run of pytest and its
+    subprocesses get other ports, so that they do not join a development server.
     """
     first_ports = DEFAULT_PORTS[::PORTS_PER_CLUSTER]
+    if "PYTEST_VERSION" in os.environ:
+        user_id += len(first_ports) // 2
     first_port = first_ports[(zlib.crc32(cluster_name.encode()) + user_id) % len(first_ports)]
     return range(first_port, first_port + PORTS_PER_CLUSTER)
 

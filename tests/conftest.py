@@ -58,6 +58,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # The tests must neither use nor create the developer's own secret. Child processes inherit this.
 for _name in ("GOSSIPER_SECRET", "GOSSIPER_SECRET_FILE", "GOSSIPER_PLAINTEXT"):
     os.environ.pop(_name, None)
+os.environ.pop("PYTEST_VERSION", None)  # The guides are tested with the default ports of a real cluster.
 os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(prefix="state-")
 atexit.register(shutil.rmtree, os.environ["XDG_STATE_HOME"], ignore_errors=True)
 _USER_FILE: Final = open_user_file()
