@@ -9,7 +9,8 @@ A repair works on the copy, as Cassandra validates a snapshot. These rules hold:
 4. A later scan must show one merged row unchanged, and none older or damaged. A ``merge`` that does not commit, or a
    trigger that changes versions, would otherwise go unnoticed. The other rows may have expired. Nothing is left to
    check if later writes have replaced all of them, as happens to a few busy keys. Only a replicator accepts that
-   some rows are missing. A repair service promises complete replicas, and the sender of a stray row drops it next.
+   some rows are missing, unless the previous repair has merged them in vain too. A repair service promises complete
+   replicas, and the sender of a stray row drops it next.
 5. ``merge`` gets the rows sorted by key, so that a call changes few pages of an index. Each call has a bounded size.
 6. After a call has failed, the rows are grouped by token instead, and halved until those that fail alone are found.
    Invalid rows often have adjacent keys, and a long run of failures would pass for an outage of the database.
@@ -69,6 +70,10 @@ class _MergeCheck:
     @property
     def outdated_count(self) -> int:
         return int(self._is_outdated.sum())
+
+    def list_absent_keys(self) -> NDArray[np.uint64]:
+        """Return the hashes of the keys that the scan has not returned, except for those of tombstones."""
+        return self._key_hashes[~self._is_seen & (self._merged[:, 2] != hash(b""))]
 
     def add(self, rows: Columns) -> None:
         keys, versions, values = rows
@@ -146,6 +151,8 @@ class ScannedStore:
         self._unchecked_key = b""
         """The key of one such row, for an error message."""
         self._has_failed_check = False
+        self._absent_keys = self._earlier_absent_keys = np.zeros(0, np.uint64)
+        """The result of ``_MergeCheck.list_absent_keys`` for this copy, and for the previous one."""
         self._failing_since = math.inf
         self._logged_count = 0
         self.counts = MergeCounts()
@@ -174,6 +181,8 @@ class ScannedStore:
                 self._spool.close()
             self._spool, self.counts = spool, MergeCounts()
             self._failing_since, self._logged_count = math.inf, 0
+            if spool is not None:
+                self._earlier_absent_keys, self._absent_keys = self._absent_keys, np.zeros(0, np.uint64)
             if self._has_failed_check:  # The missing rows have been reported, and the new copy does not claim them.
                 self.discard_unchecked_rows()
 
@@ -187,9 +196,11 @@ class ScannedStore:
             return
         check = await run_blocking(_MergeCheck, self._unchecked, self._unchecked_key)
         await self._application.scan(check.add, count_rows)
-        self.counts.stored, self.counts.is_checked = self.row_count, True
-        self.counts.absent, self.counts.outdated = check.absent_count, check.outdated_count
-        problem = check.describe_problem(needs_all=needs_all)
+        counts, self._absent_keys = self.counts, check.list_absent_keys()
+        counts.is_checked, counts.outdated = True, check.outdated_count
+        counts.dropped = int(np.isin(self._absent_keys, self._earlier_absent_keys).sum())
+        counts.may_have_dropped = len(self._absent_keys) > 0 and len(self._earlier_absent_keys) == 0
+        problem = check.describe_problem(needs_all=needs_all or counts.dropped > 0)
         self._has_failed_check = bool(problem)
         if problem:  # The rows stay unchecked, because a check is run again if its result has expired unread.
             raise StoreError(problem)

@@ -52,6 +52,7 @@ class StoreRepairs:
         service: The service that runs the repairs.
         statuses: The shared status of each keyspace whose replicator has started.
         handovers: The function that hands over each keyspace. The first replicator that stops runs all of them.
+        handover: The result of those functions, once a stop, a drain or a leave has started them.
     """
 
     def __init__(self, gossiper: Gossiper | AsyncGossiper) -> None:
@@ -60,6 +61,7 @@ class StoreRepairs:
         self.service.admin.delegate = self
         self.statuses: Final[dict[str, SharedStatus]] = {}
         self.handovers: Final[list[Callable[[], Awaitable[None]]]] = []
+        self.handover: Awaitable[object]
 
     def get_replica(self, keyspace: str) -> ScannedReplica:
         """Return the replica of a keyspace, which lasts until the member stops."""

@@ -1,6 +1,6 @@
 """Runs the parts of one keyspace's replicator, from a start of its member to the stop.
 
-A stop has these steps:
+A stop has these steps. A drain or a leave runs the first two, because they need gossip.
 
 1. The member confirms no further push, takes nothing over, and ends its own repairs, which would delay the handover.
 2. All keyspaces hand over together. A slow one would otherwise use up the time of the others.
@@ -24,7 +24,7 @@ from antientropy.replicator.filling import Filler
 from antientropy.replicator.handover import FLUSH_SECONDS, Handover, Successor
 from antientropy.replicator.pushes import PushSender, RowQueue
 from antientropy.replicator.repairs import StoreRepairs
-from antientropy.replicator.replicas import Stores, has_stopped, is_up
+from antientropy.replicator.replicas import Stores, is_up
 from antientropy.replicator.status import SharedStatus
 from antientropy.replicator.triggers import RepairTriggers
 from gossiper import AsyncGossiper
@@ -50,7 +50,7 @@ class Runner:
     ) -> None:
         self._member, self._repairs, self._keyspace, self._written = member, repairs, keyspace, written
         self._hands_over = hand_over and interval_seconds is not None
-        self._handed_over_offset = 0
+        self._handed_over_offset, self._handover_problem = 0, ""
         self._shared = repairs.statuses[keyspace] = SharedStatus(
             member, keyspace, interval_seconds, member.environment.wall_clock
         )
@@ -68,6 +68,8 @@ class Runner:
         member.handler(build_handler_name(keyspace, "describe"))(self._describe)
         member.handler(build_handler_name(keyspace, "push"))(self._receiver)
         repairs.handovers.append(self._hand_over)
+        member.environment.handovers.append(self._hand_over_early)
+        written.is_closed = False
         self._stopping_since: float | None = None
         self._repair_tasks: list[asyncio.Task[None]] = []
         self._task = asyncio.create_task(self._log_errors(self._replicate), name=f"replicator {keyspace}")
@@ -132,10 +134,19 @@ class Runner:
             return
         if member.info().gossip_active:
             await (handover := Handover(self._keyspace, self._shared, self.sender)).run()
-            self._handed_over_offset = handover.offset
-        elif (view := member.member(member.endpoint)) and has_stopped(view) and stores.has_company():
-            message = "keyspace %s: no handover follows a drain or a leave, so rows may be lost if they are not durable"
-            logger.warning(message, self._keyspace)
+            self._handed_over_offset, self._handover_problem = handover.offset, handover.problem
+
+    def _start_handovers(self) -> Awaitable[object]:
+        """Start the handovers of all keyspaces unless that has been done, and return their future."""
+        if handovers := self._repairs.handovers:
+            self._repairs.handover = asyncio.gather(*map(self._log_errors, handovers))
+            handovers.clear()
+        return self._repairs.handover
+
+    async def _hand_over_early(self) -> str:
+        """Hand over before a drain or a leave, and return the reason if a running store has not taken over."""
+        await asyncio.shield(self._start_handovers())
+        return self._handover_problem
 
     async def _suspect_crash(self, stores: Stores) -> bool:
         """Return True if another store has crashed, or does not reply. Gossip takes seconds to show a crash."""
@@ -146,10 +157,8 @@ class Runner:
     async def stop(self) -> None:
         """Hand over all keyspaces of the member unless that has been done, and end the tasks of this one."""
         member, grace_seconds = self._member, self._member.config.shutdown_grace_seconds
-        handovers = self._repairs.handovers.copy()
-        self._repairs.handovers.clear()
         try:
-            await asyncio.gather(*map(self._log_errors, handovers))
+            await self._start_handovers()
         finally:
             self._stopped.set()
             self._remove_gauges()

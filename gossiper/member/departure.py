@@ -2,14 +2,15 @@
 
 1. A member whose attachments hold something that must not leave with it first announces the status LEAVING, and has
    them hand that off. If one of them fails, the member returns to NORMAL, unless the leave is forced.
-2. The member announces LEFT, waits for its peers to confirm that, and ends its gossip.
+2. The member stops serving, and its attachments hand over what they would hand over in a stop. A drain does so too.
+3. The member announces LEFT, waits for its peers to confirm that, and ends its gossip.
 """
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from gossiper.core.model.application_states import Status
 from gossiper.core.model.effects import LeaveRequested, ShutdownRequested, StatusChangeRequested
@@ -24,12 +25,15 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
+#: The time after which step 2 is given up, besides the grace period. A handover takes less, unless its loop is blocked.
+_HANDOVER_SECONDS_MAX: Final = 25.0
+
 
 async def hand_off(instance: Instance, timeout_seconds: float, *, force: bool) -> None:
     """Run step 1, or raise ``LifecycleError``. ``timeout_seconds`` limits only the wait for the peers."""
     runner = instance.runner
     if not (instance.handoffs and runner.is_gossiping and runner.engine.generation):
-        return  # Step 2 reports why a member that is in no cluster cannot leave.
+        return  # Step 3 reports why a member that is in no cluster cannot leave.
     if was_normal := runner.engine.local.status == Status.NORMAL:
         runner.execute(StatusChangeRequested(Status.LEAVING))
     try:
@@ -53,8 +57,31 @@ async def _run_handoffs(instance: Instance, *, force: bool) -> None:
             logger.warning("leaving by force, although rows may be lost: %s", problem)
 
 
-async def depart(runner: ProtocolRunner, timeout_seconds: float) -> LeaveReport:
-    """Run step 2, and return the peers that have confirmed it within ``timeout_seconds``."""
+async def hand_over(instance: Instance, reason: str) -> str:
+    """Run step 2 unless that has been done, and return the reasons for which it has failed."""
+    runner = instance.runner
+    if not (instance.handovers and runner.has_joined and runner.running):
+        return ""
+    runner.health.set_departure(reason)
+    try:
+        async with asyncio.timeout(_HANDOVER_SECONDS_MAX + runner.config.shutdown_grace_seconds):
+            loop = instance.calls.get_handler_loop()
+            problems = [await run_on_loop(loop, handover()) for handover in instance.handovers]
+    except TimeoutError:
+        return "its handover did not finish, because the application's event loop is blocked"
+    return "; ".join(filter(None, problems))
+
+
+async def depart(instance: Instance, timeout_seconds: float) -> LeaveReport:
+    """Run steps 2 and 3, and return the peers that have confirmed the leave within ``timeout_seconds``."""
+    runner = instance.runner
+    try:
+        await hand_over(instance, "leaving")
+    except asyncio.CancelledError:  # Step 2 cannot be undone.
+        with suppress(GossipError):
+            runner.execute(LeaveRequested())
+        runner.dispatch(ShutdownRequested())
+        raise
     runner.execute(LeaveRequested())
     try:
         report = await _wait_for_peers(runner, timeout_seconds)

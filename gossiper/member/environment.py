@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from peerkit.rpc.fake_network import MemoryNetwork
 
 Handoff = Callable[[], Coroutine[None, None, str]]
-"""A step of a leave, which runs on the event loop of the attachments. It returns the reason if the member must stay."""
+"""A step of a departure, which runs on the event loop of the attachments. It returns the reason if it has failed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +25,8 @@ class Environment:
         is_searching: A function that returns True while the member may have yet to learn of others that are running.
         is_stop_interrupted: A function that returns True once the application has given up waiting for the stop.
         handoffs: The steps whose failure prevents a leave. Add one before the start, so that no leave overtakes it.
+        handovers: The idempotent steps that precede a drain or a leave of this start, and cannot prevent it.
+        list_refusing_seeds: A function that returns the seeds on other hosts that run with other credentials.
     """
 
     memory_network: MemoryNetwork | None
@@ -33,3 +35,5 @@ class Environment:
     is_searching: Callable[[], bool]
     is_stop_interrupted: Callable[[], bool]
     handoffs: list[Handoff]
+    handovers: list[Handoff]
+    list_refusing_seeds: Callable[[], list[str]]

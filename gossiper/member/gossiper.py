@@ -518,7 +518,8 @@ class AsyncGossiper(GossiperBase[Awaitable[object]]):
 
         A member whose ``RepairService`` has a placement first takes the status LEAVING, waits up to 10 seconds for the
         placement to omit it, and hands its rows to their owners, however long that takes. If that fails or is
-        canceled, the member stays. Canceling the call later does not undo the departure.
+        canceled, the member stays. A ``Replicator`` hands over as in :meth:`stop`, and cannot prevent the leave.
+        Canceling the call later does not undo the departure.
 
         Args:
             timeout_seconds: The maximum time for each wait for confirmations, in seconds.
@@ -536,7 +537,7 @@ class AsyncGossiper(GossiperBase[Awaitable[object]]):
         arguments.check_flag("force", force)
         instance = self._supervisor.current
         await departure.hand_off(instance, timeout_seconds, force=force)
-        return await departure.depart(instance.runner, timeout_seconds)
+        return await departure.depart(instance, timeout_seconds)
 
     @_in_protocol_loop
     async def reload_seeds(self) -> ReloadResult:

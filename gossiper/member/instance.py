@@ -11,13 +11,16 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
+from functools import partial
 
 from gossiper.errors import DeliveryError, NotRunningError
+from gossiper.member.environment import Handoff
 from gossiper.member.hosting.attachments import Attachments
 from gossiper.member.hosting.direct_calls import DirectCalls
 from gossiper.member.hosting.jobs import TaskJobs, ThreadJobs
 from gossiper.member.hosting.registrations import Registrations
 from gossiper.member.protocol.runner import ProtocolRunner
+from gossiper.member.threads.child_exit import call_at_child_exit
 from gossiper.member.threads.protocol_loop import ProtocolLoop, get_handler_loop, get_running_loop_or_none
 from gossiper.member.threads.subscriptions import Subscription
 from peerkit.log_queue import flush_logs
@@ -50,12 +53,14 @@ class Instance:
         self.is_stop_interrupted = False
         """Whether a call of :meth:`stop` has been cancelled, as by a second Ctrl-C. Attachments should then hurry."""
         self.handoffs = registrations.handoffs
+        self.handovers: list[Handoff] = []
         self.runner = runner
         self.calls = DirectCalls(runner, registrations, lambda: self._application_loop or get_handler_loop())
         self.attachments = Attachments(runner, loop, self.calls, registrations.attachments)
         self.task_jobs = TaskJobs(runner, loop, registrations, subscribe, self.calls)
         self.thread_jobs = ThreadJobs(runner, loop, registrations, subscribe)
         self._loop, self._registrations = loop, registrations
+        self._cancel_child_exit: Callable[[], None] = lambda: None
         self._application_loop: asyncio.AbstractEventLoop | None = None
         """The event loop that has started an ``AsyncGossiper``. A ``Gossiper`` has none."""
         runner.transport.call_handler = self.calls.serve
@@ -92,6 +97,8 @@ class Instance:
                 await self.stop()
             raise
         self._register_exit_handler()  # The last handler runs first, and the attachments may have registered their own.
+        if self._loop.own_thread:
+            self._cancel_child_exit = call_at_child_exit(partial(self._stop_at_exit, os.getpid()))
 
     def _register_exit_handler(self) -> None:
         if self._loop.own_thread:
@@ -119,6 +126,7 @@ class Instance:
             self.stage = Stage.STOPPED
         if not self.runner.running:  # Otherwise the stop was interrupted, and the exit must finish it.
             atexit.unregister(self._stop_at_exit)
+            self._cancel_child_exit()
 
     def _stop_at_exit(self, owner_pid: int) -> None:
         if os.getpid() == owner_pid:  # A forked child must not stop its parent's gossiper.

@@ -96,6 +96,8 @@ class Supervisor:
             lambda: self.current.runner.engine.lifecycle.is_searching,
             lambda: self.current.is_stop_interrupted,
             self.current.handoffs,
+            self.current.handovers,
+            lambda: self.current.runner.outbound.list_refusing_seeds(),  # noqa: PLW0108 - the runner changes
         )
 
     def _build_instance(self, config: GossipConfig) -> Instance:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from gossiper.version import __version__
 from gossiper_tools.nodetool.errors import (
     ExitStatus,
     InterruptedCommandError,
@@ -45,6 +46,8 @@ REPLICATION_FACTOR_MAX: Final = 32
 _CONFIRMATION_SECONDS: Final = 10.0
 #: The time that a node may need for an operation that exchanges rosters twice, in addition to ``--timeout``.
 _EXCHANGE_SECONDS: Final = 10.0
+#: The time for which ``drain`` waits for a handover. The node has its own limit, which its grace period can raise.
+_HANDOVER_SECONDS: Final = 3600.0
 #: The time for which ``recreate`` waits for one more partition to become readable.
 _STALL_SECONDS: Final = 30.0
 #: The interval at which a change of the replication factor or a recreation is polled.
@@ -162,10 +165,10 @@ def _follow_factor_change(node: NodeClient, options: Options, factor: int, timeo
 
 def _leave(node: NodeClient, handoff_timeout_seconds: float, *, force: bool) -> Any:
     """Have a node that is not one of kvstore leave, and return its response."""
-    member = _find_local_member(node)
-    for warning in _warn_of_skipped_handover(member):
+    member, warnings = _check_handover(node)
+    for warning in warnings:
         click.echo(f"nodetool: warning: {warning}", err=True)
-    if member is None or not member.has_placement:
+    if member is None or not (member.has_placement or member.has_replicator):
         return node.execute("Leave", _CONFIRMATION_SECONDS, timeout_seconds=_CONFIRMATION_SECONDS, force=force)
     continuation = "the decommission may continue; follow it with 'nodetool status' and 'nodetool repair_admin list'"
     try:
@@ -198,7 +201,8 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
     progress. The node then stops serving clients, and can only be restarted with --rejoin or an empty data directory.
 
     A node with a placement waits until the placement omits it, and hands its rows to their owners. If that fails, it
-    stays, and the exit status is 1. Ctrl-C does not stop it either. Other nodes hand off no rows.
+    stays, and the exit status is 1. Ctrl-C does not stop it either. A Replicator hands its rows over as in
+    a stop. If a running store does not take them over, the node still leaves, but the exit status is 1.
     """  # noqa: DOC501 - This docstring is the --help text.
     if cancel and force:
         raise click.UsageError("--cancel and --force are mutually exclusive", click.get_current_context())
@@ -356,20 +360,21 @@ def _find_unusable_stores(node: NodeClient) -> set[str]:
     }
 
 
-def _find_local_member(node: NodeClient) -> Member | None:
-    """Return the node as it sees itself, or None if it does not reply."""
+def _check_handover(node: NodeClient) -> tuple[Member | None, list[str]]:
+    """Return the node as it sees itself, and a warning if nothing will take over from its ``Replicator``."""
     try:
         view = node.query("GetClusterView")
     except NodetoolError:  # The operation that follows reports what is wrong with the node.
-        return None
-    return next((member for member in list_members(view) if member.endpoint == view.local_endpoint), None)
-
-
-def _warn_of_skipped_handover(member: Member | None) -> list[str]:
-    """Return a warning if the node has a ``Replicator``, whose handover needs gossip."""
-    if member is None or not member.has_replicator:
-        return []
-    return ["this node's Replicator now hands no rows over when it stops; rows that only its store has may be lost"]
+        return None, []
+    members = list_members(view)
+    local = next((member for member in members if member.endpoint == view.local_endpoint), None)
+    if local is None or not local.has_replicator:
+        return local, []
+    if local.values.get("RELEASE_VERSION") == "0.4.0" != __version__:
+        return local, ["this node runs 0.4.0, whose Replicator hands no rows over after this command; rows may be lost"]
+    if any(member.has_replicator and member.alive for member in members if member is not local):
+        return local, []
+    return local, ["no other store is running to take over from this node's Replicator; its rows may be lost"]
 
 
 def _check_drain(node: NodeClient) -> list[str]:
@@ -401,13 +406,15 @@ def drain(options: Options, *, force: bool) -> None:
     """Stop serving clients and gossiping.
 
     Use this before an upgrade. To resume service, restart the node's process. A kvstore node is not drained, and the
-    exit status is 1, if a partition would lose its quorum at a replication factor of three or more. Do not drain a
-    member with a Replicator: stop it, so that it hands its rows over.
+    exit status is 1, if a partition would lose its quorum at a replication factor of three or more.
+
+    A member with a Replicator first hands its rows over, as in a stop. If a running store does not take them over, the
+    member is still drained, but the exit status is 1.
     """
     with connect(options, must_be_unique=True) as node:
         warnings = [] if force else _check_drain(node)
-        handover_warnings = _warn_of_skipped_handover(_find_local_member(node))
-        response = node.execute("Drain")
+        member, handover_warnings = _check_handover(node)
+        response = node.execute("Drain", _HANDOVER_SECONDS if member is not None and member.has_replicator else 0.0)
     warnings += handover_warnings
     for warning in warnings:
         click.echo(f"nodetool: warning: {warning}", err=True)

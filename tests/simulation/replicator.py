@@ -5,7 +5,8 @@ with scans of up to five minutes, restarts of databases, a cluster that an empty
 fault in a quiet cluster, a mix of all faults, and stops that wait for nothing. A single fault needs its own seeds,
 because in a mix, the repair that one fault causes conceals a missing one. Depending on the seed, stores start with a
 default row, rows expire, some durable stores have ``serve_stale``, and some stores have ``hand_over=False``. No repair
-is scheduled within a run, because it would conceal a missing one too.
+is scheduled within a run, because it would conceal a missing one too. Half of the clean stops begin with a drain or a
+leave.
 
 The oracle reads the stores directly. These are its invariants:
 
@@ -61,10 +62,13 @@ from typing import Final
 
 from antientropy import AsyncReplicator, RepairError, RepairState
 from antientropy.gossip import build_gossip_key
+from antientropy.repair.rpc.memory import ServicerHandler
 from antientropy.replicator.core.repair_status import RepairStatus
 from antientropy.replicator.replicas import is_up
 from gossiper import AsyncGossiper, DeliveryError
+from gossiper.admin import GossipAdmin
 from gossiper.testing import MemoryCluster, VirtualClock
+from gossiper.v1.admin_pb2 import DrainRequest
 from peerkit.rpc.fake_network import Fault, FaultKind
 from tests.simulation.violation import Violation
 
@@ -201,6 +205,7 @@ class ReplicatorSimulation:
         self.machines: list[Store] = []
         """All stores, including those that have ended."""
         self._seed, self._random = seed, Random(f"{seed}/replicator")
+        self._departure_random = Random(f"{seed}/departures")
         self._cluster = MemoryCluster(seed=seed, data_dir=None)
         self._workers: list[Worker] = []
         self._all_workers: list[Worker] = []
@@ -469,11 +474,25 @@ class ReplicatorSimulation:
             and not any(map(other.store.rejects, worker.store.rows.values()))
         ]
 
+    async def _depart(self, worker: Worker) -> None:
+        """Let some stops begin with a drain, or with a leave if the store will not return."""
+        way = self._departure_random.choice(["stop", "stop", "drain", "leave"])
+        if way == "stop" or not worker.member.has_joined:
+            return
+        if way == "leave" and not worker.store.is_durable:
+            self._record("leave", worker.member.endpoint)
+            await worker.member.leave(timeout_seconds=1)
+        else:
+            self._record("drain", worker.member.endpoint)
+            await ServicerHandler(GossipAdmin(worker.member)).unary("Drain", DrainRequest(), "")
+
     async def _stop(self, worker: Worker) -> None:
         """Stop a worker, and check ``lost_at_stop``."""
         rows, successors = list(worker.store.rows.values()), self._list_successors(worker)
         has_filled_peer = any(other.is_filled for other in self._workers if other.store is not worker.store)
         sees_filled_peer = worker.sees_filled_peer(self._all_workers)
+        with suppress(DeliveryError):
+            await self._depart(worker)
         with suppress(DeliveryError):
             await self._cluster.stop(worker.member)
         rows = [row for row in rows if not _has_expired(row, _CLOCK_OFFSET_SECONDS_MAX)]

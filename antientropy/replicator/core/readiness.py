@@ -12,6 +12,8 @@ A rollout stops the old stores once the new ones are ready, so a store that is r
    or if none runs. That does not fill the store, because a new store would then copy only from it.
 4. After a missed push, the source may lack a write that only other filled stores have. The store then also repairs with
    those. One attempt must do, or a single broken store would block every rollout.
+5. A filled store can be emptied while it runs, as by a restore. An empty source therefore counts only if all other
+   filled stores are empty too.
 
 Times are seconds on one monotonic clock.
 """
@@ -74,6 +76,8 @@ class Attempt(NamedTuple):
     copy: Copy
     ended_at: float
     fault: str
+    is_empty: bool = False
+    """Whether the sources had no row."""
 
 
 class Situation(NamedTuple):
@@ -101,7 +105,13 @@ class Situation(NamedTuple):
 def decide(situation: Situation, now: float) -> Copy | Wait | Filled:
     """Return the next step of a store that is not filled."""
     attempts, filled = situation.attempts, situation.filled
-    if source := next((attempt for attempt in attempts if attempt.copy.are_filled and not attempt.fault), None):
+    if complete := [attempt for attempt in attempts if attempt.copy.are_filled and not attempt.fault]:
+        source = next((attempt for attempt in complete if not attempt.is_empty), complete[-1])
+        others = sorted(set(filled).difference(*(attempt.copy.sources for attempt in complete)))
+        if source.is_empty and others:
+            if source is attempts[-1]:
+                return Copy(tuple(others), are_filled=True)
+            return _choose_copy(situation._replace(filled=others), now)  # A broken one must not fail all again.
         if situation.has_miss and source is attempts[-1] and set(filled).difference(source.copy.sources):
             return Copy(tuple(sorted(filled)), are_filled=True)
         return Filled()

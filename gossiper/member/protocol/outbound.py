@@ -67,6 +67,7 @@ class OutboundCalls:
         self._log_limiter = LogLimiter(lambda: clock().monotonic)
         self._in_flight: Counter[tuple[str, type[Request]]] = Counter()
         self._watch_tasks: dict[str, asyncio.Task[None]] = {}
+        self._refusing_seeds: set[str] = set()
         self._called_at: dict[str, float] = {}
         """The monotonic time of the last call to each peer to which a connection may be open."""
 
@@ -191,7 +192,16 @@ class OutboundCalls:
             self._in_flight[request_key] -= 1
             if self._in_flight[request_key] <= 0:
                 del self._in_flight[request_key]
+        if isinstance(event, SendFailed) and event.reason == UNTRUSTED and peer in engine.state.seeds:
+            self._refusing_seeds.add(peer)
+        else:
+            self._refusing_seeds.discard(peer)
         self._dispatch(event)
+
+    def list_refusing_seeds(self) -> list[str]:
+        """Return the seeds on other hosts that run with other credentials. Clusters may share the ports of one host."""
+        host, seeds = self._engine.config.endpoint.rpartition(":")[0], self._engine.state.seeds
+        return sorted(seed for seed in self._refusing_seeds.copy() if seed in seeds and seed.rpartition(":")[0] != host)
 
     def close_idle_connections(self, now: float) -> None:
         """Close the connections that this node no longer needs. ``now`` is the monotonic time."""

@@ -90,14 +90,14 @@ async def test_check_counts_outdated_and_absent_rows_among_the_merged_ones(table
     del table.rows["d"]
     with pytest.raises(StoreError, match=r"^2 .* older"):
         await table.check()
-    assert table.copy.counts == MergeCounts(stored=5, outdated=1, absent=1)
+    assert table.copy.counts == MergeCounts(outdated=1, may_have_dropped=True)
 
 
 async def test_check_passes_if_later_writes_have_replaced_all_merged_rows(table: Table) -> None:
     await table.receive("ab")
     table.rows = dict.fromkeys("ab", (6, "later"))
     await table.check()
-    assert table.copy.counts == MergeCounts(stored=2)
+    assert table.copy.counts == MergeCounts()
 
 
 async def test_one_absent_row_fails_only_a_check_that_needs_all(table: Table) -> None:

@@ -537,9 +537,7 @@ def test_interrupted_stop_ends_the_handover_and_is_announced(caplog: pytest.LogC
 
 
 @pytest.mark.parametrize(("count", "is_last"), [(2, False), (2, True), (1, False)])
-def test_stop_after_a_leave_warns_if_there_were_peers(
-    count: int, is_last: bool, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_leave_warns_only_if_its_peers_have_gone(count: int, is_last: bool, caplog: pytest.LogCaptureFixture) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         old, *others = await start(cluster, count)
@@ -547,7 +545,7 @@ def test_stop_after_a_leave_warns_if_there_were_peers(
             await cluster.stop(others[0].member)
         await old.member.leave()
         await cluster.stop(old.member)
-        assert ("no handover" in caplog.text) == bool(others)
+        assert caplog.text.count(WARNING) == is_last
 
 
 @pytest.mark.parametrize("count", [3, 6])

@@ -147,14 +147,10 @@ def report(compared: str = "ab", lacking: int = 0, oversized: str = "", unreadab
         (CopyReport(compared={"a", "b"}), []),
         (report(unreadable="a"), []),  # Only its second scan has failed.
         (report(oversized="a"), []),  # Another source has sent the row.
-        (report(stored=1000, absent=100), []),
-        (report(stored=1009, absent=101), ["L", "dropped 101 rows"]),
-        (report(stored=20, absent=10), []),
-        (report(stored=19, absent=10), ["dropped"]),
-        (report(stored=50, absent=11), ["dropped"]),
-        (report(stored=1, absent=1), ["dropped 1 row;"]),
-        (report(stored=1000, outdated=1, absent=2), ["dropped 3 rows"]),
-        (report(stored=1000, rejected=1, lacking=1), ["L", "rejected 1 row;"]),
+        (report(may_have_dropped=True), []),  # The rows may have expired.
+        (report(dropped=1), ["L", "dropped 1 row;"]),
+        (report(outdated=1, dropped=2), ["dropped 3 rows"]),
+        (report(rejected=1, lacking=1), ["L", "rejected 1 row;"]),
         (report("", rejected=2000), ["at least 2,000 rows"]),
         (report(lacking=2, oversized="b"), ["B", "2 rows", "too large"]),
         (report("", unreadable="la"), ["L", "scan()"]),

@@ -1,0 +1,105 @@
+"""Every way out of a replicator runs the same handover, and no accepted push is lost in it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from commands import run_nodetool
+from replicated_dicts import HOUR, SlowStore, Store, fail, in_cluster, number_rows, start_settled
+
+from gossiper import AsyncGossiper, GossipConfig, LifecycleError, Status
+from gossiper.testing import MemoryCluster
+
+ROWS = number_rows(20)
+
+
+@pytest.mark.parametrize("command", ["drain", "decommission"])
+@pytest.mark.parametrize("does_merge_work", [True, False])
+async def test_nodetool_hands_over_or_fails(
+    command: str, does_merge_work: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    old, other = Store({}, HOUR), Store({}, HOUR)
+    other.attach(AsyncGossiper(GossipConfig.local()))
+    async with other.member:
+        old.attach(AsyncGossiper(GossipConfig.local(seeds=(other.member.endpoint,))))
+        async with old.member:
+            await old.member.wait_joined()
+            await old.repair()
+            other.merge = other.store_rows if does_merge_work else fail
+            old.rows |= ROWS
+            result = await run_nodetool(capsys, "-h", old.member.endpoint, command)
+            assert not old.member.info().gossip_active
+            assert (result.status, other.rows) == ((0, ROWS) if does_merge_work else (1, {})), result.err
+            assert ("taken over" in result.err) is not does_merge_work
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_leave_hands_over_all_keyspaces_once(is_cancelled: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, new = ([SlowStore({}, HOUR, keyspace) for keyspace in "ab"] for _ in range(2))
+        for stores in old, new:
+            await cluster.start_node(setup=lambda member, stores=stores: [store.attach(member) for store in stores])
+        await asyncio.sleep(70)
+        for store in old:
+            store.rows, store.scan_seconds, store.scanned_at = ROWS.copy(), 1, []
+        leave = asyncio.create_task(old[0].member.leave())
+        await asyncio.sleep(0.5)
+        assert "leaving" in old[0].member.not_ready_reason()
+        if is_cancelled:
+            leave.cancel()
+        await asyncio.wait([leave])
+        await asyncio.sleep(2)
+        view = new[0].member.member(old[0].member.endpoint)
+        assert (view and view.status) == Status.LEFT
+        await cluster.stop(old[0].member)
+        assert [len(store.scanned_at) for store in old] == [1, 1]
+        assert is_cancelled or [store.rows for store in new] == [ROWS, ROWS]
+
+
+@pytest.mark.parametrize("ending", ["stop", "leave"])
+def test_each_accepted_push_reaches_the_successor(ending: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, other = await start_settled(cluster, 2)
+
+        async def write() -> None:
+            for number in range(10_000):
+                with suppress(LifecycleError):
+                    old.replicator.push([(f"k{number}", 1, "v")])
+                    old.rows[f"k{number}"] = 1, "v"
+                await asyncio.sleep(0.002)
+
+        writer = asyncio.create_task(write())
+        await asyncio.sleep(0.1)
+        await (cluster.stop(old.member) if ending == "stop" else old.member.leave())
+        await asyncio.sleep(0.2)
+        writer.cancel()
+        assert other.rows == old.rows != {}
+        with pytest.raises(LifecycleError, match="handed over"):
+            old.put("late")
+
+
+@pytest.mark.parametrize(("count", "workers"), [(1, 1), (2, 2)], ids=["no successor", "named store"])
+def test_push_after_a_stop_is_accepted_if_the_store_keeps_the_row(count: int, workers: int) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        store, *_ = await start_settled(cluster, count, workers=workers)
+        for member in store.replicators:
+            await cluster.stop(member)
+        store.put("committed")
+        assert store.rows.keys() == {"committed"}
+
+
+async def test_store_accepts_pushes_again_after_its_next_start() -> None:
+    old, other = Store({}, HOUR), Store({}, HOUR)
+    other.attach(AsyncGossiper(GossipConfig.local()))
+    async with other.member:
+        old.attach(AsyncGossiper(GossipConfig.local(seeds=(other.member.endpoint,))))
+        for key in "ab":
+            async with old.member:
+                await old.member.wait_joined()
+                old.put(key)
+    assert other.rows.keys() == {"a", "b"}
