@@ -206,12 +206,14 @@ class MapReplicator:
 
     # --- writes ---
 
-    async def write(self, entries: Mapping[str, Any], deleted_keys: Iterable[str] = ()) -> None:
-        """Set ``entries`` and delete ``deleted_keys``, or do neither."""
+    async def write(
+        self, entries: Mapping[str, Any], deleted_keys: Iterable[str] = (), *, is_default: bool = False
+    ) -> None:
+        """Set ``entries`` and delete ``deleted_keys``, or do neither. A default loses to the writes of others."""
         if asyncio.get_running_loop() is not self.loop:
             raise LifecycleError(f"the map {self._name!r} must be written on the event loop on which it was started")
         encoded = encode_entries(entries) | dict.fromkeys(map(encode_key, deleted_keys), b"")
-        await self._run(self.table.write, encoded, self._clock())
+        await self._run(partial(self.table.write, is_default=is_default), encoded, self._clock())
         self._count("writes", len(encoded))
 
     def _handle_change(self, keys: list[str], root: str) -> None:

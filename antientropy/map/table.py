@@ -9,6 +9,8 @@ These invariants hold:
 4. Limits on the size of the map apply only to local writes. Otherwise two sides of a partition might never converge.
 5. Until its member has joined a cluster, a map without a file rejects writes. Otherwise an application that finds it
    empty would replace the cluster's values with defaults. Only a finished copy or a local write creates the file.
+6. A default has the lowest version that invariant 2 allows. For a new key, its version counts down with the time, so
+   that any write and any earlier default wins.
 
 One worker thread calls all methods. Any thread may read ``values``, ``weight`` and ``root``.
 """
@@ -42,6 +44,8 @@ from peerkit.values import TAG_BYTES, decode_value, encode_value
 _TREE_DEPTH: Final = 3
 #: A row key cannot be empty, but the key of a map can.
 _KEY_PREFIX: Final = b"/"
+#: The version from which defaults count milliseconds down. A write counts microseconds, and passed it in 1970.
+_DEFAULT_VERSION_MAX: Final = 2**43
 #: The number of rows and the size at which a chunk ends. With the row that reaches the size, it fits into a call.
 CHUNK_ROWS: Final = 1_024
 _CHUNK_BYTES: Final = 512 * 1024
@@ -159,7 +163,7 @@ class MapTable:
 
     # --- changes ---
 
-    def write(self, entries: Mapping[bytes, bytes], now_seconds: float) -> None:
+    def write(self, entries: Mapping[bytes, bytes], now_seconds: float, *, is_default: bool = False) -> None:
         """Save and apply a local write, or raise ``MapError`` and change nothing. An empty value deletes its key."""
         has_joined = self._has_joined()
         # A write to a file that is known to be damaged would be lost at the next start. A new file gets the earlier
@@ -178,8 +182,11 @@ class MapTable:
             if (previous := self.store.get(key)) is None:
                 added_keys += 1
                 added_bytes += len(key) + len(value)
+                version = max(0, _DEFAULT_VERSION_MAX - version // 1000) if is_default else version
+            elif is_default and not previous.deleted:  # It has arrived since the caller's check.
+                return
             else:
-                version = max(version, previous.version + 1)
+                version = max(0 if is_default else version, previous.version + 1)
                 added_bytes += len(value) - len(previous.value)
             _check_limit(f"a key has reached version {version:,}", version, limits.VERSION_MAX)
             rows.append(Row(key, version, value, deleted=not value))
