@@ -1,7 +1,7 @@
-"""Replicates the table `notes` on SQLite or PostgreSQL: python sqlalchemy_table.py sqlite:///a.db
+"""Replicates the table `notes` on SQLite 3.35+ or PostgreSQL: python sqlalchemy_table.py sqlite:///a.db
 
 Any program may write to the table, also with plain SQL. Every write must raise `updated_at`, the row's version in UTC,
-which PostgreSQL's now() does not ensure. Delete a row by setting `deleted`, because a repair undoes a DELETE."""
+which PostgreSQL's now() does not ensure. Delete a row by setting `deleted`, because a repair would undo a DELETE."""
 
 import hashlib
 import json
@@ -133,6 +133,8 @@ def begin_transaction(engine: sa.Engine) -> Iterator[sa.Connection]:
 
 def replicate_table(g: Gossiper, engine: sa.Engine, table: sa.Table, *, store: str, **options: Any) -> Replicator:  # noqa: PLR0915 - closures
     """Replicate a table that has the columns `id` and `updated_at`. Call this in each worker, before `g` starts."""
+    if engine.name == "sqlite" and not engine.dialect.insert_returning:
+        raise ValueError(f"cannot replicate {table.name}: it needs SQLite 3.35 or later, for RETURNING")
     # The type is checked, because SQLite numbers an INTEGER PRIMARY KEY even without AUTOINCREMENT.
     if table.primary_key.columns.keys() != ["id"] or not isinstance(table.c.id.type, sa.Uuid | sa.String):
         raise ValueError(f"cannot replicate {table.name}: id must be a UUID or text key, as auto-increment loses rows")
@@ -229,12 +231,10 @@ def build_store_name(url: sa.URL) -> str:
 @click.argument("url")
 @click.option("--serve-stale", is_flag=True, help="Be ready even if the copy fails. Only for a durable database.")
 def main(url: str, *, serve_stale: bool) -> None:
-    from sqlalchemy_system_table import SystemTable  # The file beside this one. Only this function needs it.
+    from sqlalchemy_schema import SystemTable, create_notes  # Only this function needs the second file.
 
     g, engine = Gossiper("tables"), sa.create_engine(url, pool_pre_ping=True)
-    with begin_transaction(engine) as db:  # Workers that start together take turns.
-        db.exec_driver_sql("BEGIN IMMEDIATE" if engine.name == "sqlite" else "SELECT pg_advisory_xact_lock(7000)")
-        notes.create(db, checkfirst=True)
+    create_notes(engine, notes)
     store, table = build_store_name(engine.url), sa.Table("notes", sa.MetaData(), autoload_with=engine)  # As stored.
     try:
         replicate_table(g, engine, table, store=store, system_table=SystemTable(engine), serve_stale=serve_stale)

@@ -190,3 +190,19 @@ def test_probe_with_a_known_row_blocks_a_store_that_has_founded_its_own_cluster(
         await cluster.start_node(endpoint, setup=new.attach, seeds=(endpoint if is_cut_off else old.member.endpoint,))
         is_ready = load_recipe("def is_ready", g=new.member, rows=new.rows)["is_ready"]
         assert (new.is_ready(), is_ready()) == (True, not is_cut_off)
+
+
+def test_deleted_default_stays_deleted_when_old_deletions_are_dropped() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        deleted_at = time.time_ns() - 11 * 86_400 * 10**9
+        old, new = (
+            Store(dict.fromkeys(["theme", "other"], (deleted_at, None)), HOUR),
+            Store({"theme": (1, "light")}, HOUR),
+        )
+        for store in old, new:
+            store.scan = load_recipe("Ten days", rows=store.rows)["scan"]
+            await cluster.start_node(setup=store.attach)
+        await old.repair()
+        assert new.rows == {"theme": (deleted_at, None)}
+        assert old.rows["theme"] == (deleted_at, None)

@@ -1,9 +1,10 @@
-"""Tests the system tables of the examples, on SQLite and a real PostgreSQL."""
+"""Tests the system tables and the triggers of the examples, on SQLite and a real PostgreSQL."""
 
 from __future__ import annotations
 
 import re
 import runpy
+import sqlite3
 import subprocess
 import sys
 import threading
@@ -21,6 +22,7 @@ from postgres import run_postgres
 from releases import extract_last_release
 
 from antientropy.replicas.system_table import read_store_id
+from gossiper import Gossiper
 
 pytestmark = pytest.mark.slow
 WAIT_SECONDS = 120
@@ -46,7 +48,7 @@ def location(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_workers_that_start_together_get_one_id(kind: str, location: str) -> None:
-    example = "sqlite_system_table.py" if kind == "sqlite3" else "sqlalchemy_system_table.py"
+    example = "sqlite_system_table.py" if kind == "sqlite3" else "sqlalchemy_schema.py"
     create_table, barrier = runpy.run_path(str(EXAMPLES / example))["SystemTable"], threading.Barrier(8)
 
     def start(_: int) -> str:
@@ -85,3 +87,42 @@ def test_database_of_the_last_release_keeps_its_name_and_then_its_cluster(
         node = Programs(tmp_path, stack).start("staging", example, location, GOSSIPER_CLUSTER_NAME="staging")
         assert node.process.wait(WAIT_SECONDS) == 1
         assert "belongs to the cluster" in node.log
+
+
+@pytest.mark.parametrize("kind", KINDS[1:])
+def test_table_rejects_the_statements_that_a_repair_would_undo(kind: str, location: str) -> None:
+    engine, key = sa.create_engine(location, poolclass=sa.NullPool), f"'{'a' * 32}'"
+    for _ in range(2):
+        runpy.run_path(str(EXAMPLES / "sqlalchemy_schema.py"))["create_notes"](engine, load_example()["notes"])
+
+    def execute(statement: str) -> list[Any]:
+        with engine.begin() as db:
+            db.exec_driver_sql(statement)
+            return list(db.exec_driver_sql("SELECT title FROM notes").scalars())
+
+    old, stored, new = (f"'{year}-01-01 00:00:00.000000'" for year in (2020, 2021, 2022))
+    insert = f"INSERT INTO notes (id, title, updated_at) VALUES ({key}, 'other', {{}})"
+    execute(insert.format(stored).replace("other", "milk"))
+    upsert = f"{insert} ON CONFLICT (id) DO UPDATE SET title = excluded.title, updated_at = excluded.updated_at"
+    replace = insert.replace("INSERT", "REPLACE") if kind == "sqlite" else upsert
+    for statement in [
+        *("DELETE FROM notes", "UPDATE notes SET title = 'tea'", f"UPDATE notes SET updated_at = {old}"),
+        *(f"UPDATE notes SET id = '{'b' * 32}', updated_at = {new}", upsert.format(old), replace.format(old)),
+    ]:
+        with pytest.raises(sa.exc.DBAPIError, match="a repair would undo this"):
+            execute(statement)
+    assert execute(f"{upsert.format(old)} WHERE excluded.updated_at > notes.updated_at") == ["milk"]  # A merge.
+    assert execute(replace.format(new)) == ["other"]
+    execute(f"UPDATE notes SET deleted = true, updated_at = {new.replace('2022', '2023')}")
+    assert execute("DELETE FROM notes") == []
+
+
+def load_example() -> dict[str, Any]:
+    return runpy.run_path(str(EXAMPLES / "sqlalchemy_table.py"))
+
+
+def test_old_sqlite_is_refused_by_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sqlite3.dbapi2, "sqlite_version_info", (3, 34, 1))
+    example = load_example()
+    with pytest.raises(ValueError, match=r"SQLite 3\.35"):
+        example["replicate_table"](Gossiper("tables"), sa.create_engine("sqlite://"), example["notes"], store="a")

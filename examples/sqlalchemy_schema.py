@@ -1,0 +1,67 @@
+"""Adds a system table, and triggers that guard a replicated table, to a database on SQLite or PostgreSQL."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import sqlalchemy as sa
+
+SELECT = sa.text("SELECT value FROM system_table WHERE key = :key")
+INSERT = sa.text("INSERT INTO system_table VALUES (:key, :value) ON CONFLICT DO NOTHING")
+DELETE_ERROR = "'a repair would undo this; set deleted instead, and keep the id'"
+VERSION_ERROR = "'a repair would undo this; increase updated_at'"
+SQLITE_GUARDS = [
+    f"""CREATE TRIGGER IF NOT EXISTS notes_delete BEFORE DELETE ON notes WHEN NOT OLD.deleted
+        BEGIN SELECT RAISE(ABORT, {DELETE_ERROR}); END""",
+    f"""CREATE TRIGGER IF NOT EXISTS notes_update BEFORE UPDATE ON notes BEGIN
+        SELECT RAISE(ABORT, {DELETE_ERROR}) WHERE NEW.id != OLD.id;
+        SELECT RAISE(ABORT, {VERSION_ERROR}) WHERE NEW.updated_at <= OLD.updated_at; END""",
+    # REPLACE runs neither of those. Only a trigger after the insert can tell it from a merge that skips an old row.
+    "CREATE TABLE IF NOT EXISTS notes_replaced (updated_at)",
+    """CREATE TRIGGER IF NOT EXISTS notes_before_insert BEFORE INSERT ON notes BEGIN DELETE FROM notes_replaced;
+        INSERT INTO notes_replaced SELECT updated_at FROM notes WHERE id = NEW.id; END""",
+    f"""CREATE TRIGGER IF NOT EXISTS notes_after_insert AFTER INSERT ON notes
+        BEGIN SELECT RAISE(ABORT, {VERSION_ERROR}) FROM notes_replaced WHERE NEW.updated_at <= updated_at; END""",
+]
+POSTGRES_GUARDS = [
+    f"""CREATE OR REPLACE FUNCTION notes_guard() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+        IF TG_OP = 'DELETE' AND OLD.deleted THEN RETURN OLD; END IF;
+        IF TG_OP = 'DELETE' OR NEW.id != OLD.id THEN RAISE {DELETE_ERROR}; END IF;
+        IF NEW.updated_at <= OLD.updated_at THEN RAISE {VERSION_ERROR}; END IF;
+        RETURN NEW; END $$""",
+    "CREATE TRIGGER notes_guard BEFORE UPDATE OR DELETE ON notes FOR EACH ROW EXECUTE FUNCTION notes_guard()",
+]
+HAS_POSTGRES_GUARDS = sa.text("SELECT 1 FROM pg_trigger WHERE tgname = 'notes_guard' AND tgrelid = 'notes'::regclass")
+
+
+@contextmanager
+def begin(engine: sa.Engine, *, changes_schema: bool = False) -> Iterator[sa.Connection]:
+    is_sqlite = engine.name == "sqlite"  # The levels override any autocommit mode, and show other workers' commits.
+    with engine.execution_options(isolation_level="SERIALIZABLE" if is_sqlite else "READ COMMITTED").begin() as db:
+        if changes_schema:  # Workers that start together take turns.
+            db.exec_driver_sql("BEGIN IMMEDIATE" if is_sqlite else "SELECT pg_advisory_xact_lock(7000)")
+        yield db
+
+
+def create_notes(engine: sa.Engine, notes: sa.Table) -> None:
+    """Create the table if it is missing, and make it reject the statements that a repair would undo."""
+    with begin(engine, changes_schema=True) as db:
+        notes.create(db, checkfirst=True)
+        if engine.name == "sqlite" or not db.scalar(HAS_POSTGRES_GUARDS):  # CREATE TRIGGER would wait for all writers.
+            for statement in SQLITE_GUARDS if engine.name == "sqlite" else POSTGRES_GUARDS:
+                db.exec_driver_sql(statement)
+
+
+class SystemTable:  # The library keeps the ID of the database and the name of its cluster here.
+    def __init__(self, engine: sa.Engine) -> None:
+        self._engine = engine
+        with begin(engine, changes_schema=True) as db:
+            if not sa.inspect(db).has_table("system_table"):
+                db.exec_driver_sql("CREATE TABLE system_table (key TEXT PRIMARY KEY, value TEXT NOT NULL)")
+                if sa.inspect(db).has_table("store_id"):  # A database of 0.4.0 keeps its ID, and thus its name.
+                    db.exec_driver_sql("INSERT INTO system_table SELECT 'id', id FROM store_id")
+
+    def setdefault(self, key: str, value: str) -> str:
+        with begin(self._engine) as db:
+            if db.scalar(SELECT, {"key": key}) is None:  # Only a new entry waits for SQLite's write lock.
+                db.execute(INSERT, {"key": key, "value": value})
+            return str(db.scalar(SELECT, {"key": key}))
