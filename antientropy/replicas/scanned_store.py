@@ -73,7 +73,7 @@ class _MergeCheck:
 
     def list_absent_keys(self) -> NDArray[np.uint64]:
         """Return the hashes of the keys that the scan has not returned, except for those of tombstones."""
-        return self._key_hashes[~self._is_seen & (self._merged[:, 2] != hash(b""))]
+        return self._key_hashes.compress(~self._is_seen & (self._merged[:, 2] != hash(b"")))
 
     def add(self, rows: Columns) -> None:
         keys, versions, values = rows

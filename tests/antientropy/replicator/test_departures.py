@@ -40,8 +40,8 @@ def test_leave_hands_over_all_keyspaces_once(is_cancelled: bool) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         old, new = ([SlowStore({}, HOUR, keyspace) for keyspace in "ab"] for _ in range(2))
-        for stores in old, new:
-            await cluster.start_node(setup=lambda member, stores=stores: [store.attach(member) for store in stores])
+        await cluster.start_node(setup=lambda member: [store.attach(member) for store in old])
+        await cluster.start_node(setup=lambda member: [store.attach(member) for store in new])
         await asyncio.sleep(70)
         for store in old:
             store.rows, store.scan_seconds, store.scanned_at = ROWS.copy(), 1, []

@@ -16,7 +16,7 @@ from antientropy import AsyncReplicator, StoreError
 from antientropy.replicas.spool import Spool
 from antientropy.replicator import handover, pushes
 from antientropy.replicator.calls import TakeOverReply, request_take_over
-from gossiper import AsyncGossiper, GossipConfig, UnreachableError
+from gossiper import AsyncGossiper, GossipConfig, LifecycleError, UnreachableError
 from gossiper.testing import MemoryCluster
 
 ROWS = number_rows(30)
@@ -172,7 +172,8 @@ def test_steady_writer_does_not_prolong_the_stop(caplog: pytest.LogCaptureFixtur
         stop = asyncio.create_task(time_stop(cluster, old.member))
         for version in range(2, 500):
             if not stop.done():
-                old.put("key0", version)
+                with suppress(LifecycleError):  # The store has been copied.
+                    old.put("key0", version)
                 await asyncio.sleep(0.01)
         assert (await stop < 4, WARNING in caplog.text) == (True, False)
 
@@ -180,7 +181,7 @@ def test_steady_writer_does_not_prolong_the_stop(caplog: pytest.LogCaptureFixtur
 def test_rows_that_are_pushed_too_late_are_reported(caplog: pytest.LogCaptureFixture) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        old, new = ([SlowStore(ROWS, HOUR, keyspace) for keyspace in "ab"] for _ in range(2))
+        old, new = ([SlowStore(ROWS, HOUR, keyspace, name=name) for keyspace in "ab"] for name in ("old", "new"))
         for stores in old, new:
             await cluster.start_node(setup=partial(attach_all, stores))
         await asyncio.sleep(70)
@@ -483,7 +484,7 @@ def test_successor_that_is_down_is_awaited_only_if_it_is_the_last(
         await stop
 
 
-@pytest.mark.parametrize("ending", ["successor stops", "leave"])
+@pytest.mark.parametrize("ending", ["successor stops", "gossip ends"])
 def test_wait_ends_if_no_copy_can_finish(ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
     asked = script_successors(monkeypatch)
 
@@ -492,7 +493,7 @@ def test_wait_ends_if_no_copy_can_finish(ending: str, monkeypatch: pytest.Monkey
         old, other = await start_workers(cluster, "ab")
         stop = asyncio.create_task(time_stop(cluster, old))
         await cluster.wait_until(lambda: bool(asked))
-        await (old.leave() if ending == "leave" else cluster.stop(other))
+        await (old._supervisor.current.runner.end_gossip() if ending == "gossip ends" else cluster.stop(other))
         assert await stop < 10
 
 

@@ -187,7 +187,7 @@ def test_values_of_applications_are_shown_only_on_loopback(host: str) -> None:
         address = "127.0.0.1:0" if host == "mounted" else f"{host}:0"
         with closing(WebListener(mount if host == "mounted" else application, address)) as listener:
             live = Browser(listener.address.replace("0.0.0.0", "127.0.0.1")).stream_events()
-            parts = {}
+            parts: dict[str, Any] = {}
             while "warming up" not in parts.get("events", ""):
                 name, data = next(live)
                 parts[name] = json.dumps(data)

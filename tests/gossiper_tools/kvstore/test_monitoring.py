@@ -163,7 +163,9 @@ def test_page_actions_require_the_page_token() -> None:
         )
         return statuses[0][:3], b"".join(text)
 
-    html = b"".join(page({"PATH_INFO": "/", "REQUEST_METHOD": "GET"}, lambda *_: None))
+    html = b"".join(
+        page({"PATH_INFO": "/", "REQUEST_METHOD": "GET", "QUERY_STRING": f"token={page.token}"}, lambda *_: None)
+    )
     match = re.search(rb'"token": "([^"]+)"', html)
     assert match
     token = match[1].decode()
