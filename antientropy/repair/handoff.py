@@ -10,6 +10,7 @@ A row that is dropped too soon is lost for good. These rules hold:
 5. A copy counts only in another store. This node and each owner must have an ID that no other node in the repair has.
 6. Just before each call of ``drop``, each owner shows that it still has the repair's turn, which a restart ends, and
    the store that it has scanned. It also writes the rows that only its scan has shown, because a scan may lag.
+   A dict as the system table cannot reveal a shared database, so the owners then write them again after the call.
 7. A node that leaves gives up its rows even without ``drop``. Rule 6 then applies to each owner that has an ID.
 """
 

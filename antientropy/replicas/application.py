@@ -241,6 +241,7 @@ class StoreAdapter:
         self.keyspace: Final = keyspace
         self._claim = partial(claim_store, store, keyspace, cluster_name)
         self.has_system_table: Final = store._system_table is not None  # noqa: SLF001 - as below
+        self.has_dict_table: Final = isinstance(store._system_table, dict)  # noqa: SLF001 - as below
         self.key_type, self.value_bytes_max = store._key_type, store._value_bytes_max  # noqa: SLF001 - as below
         self._functions = store._functions  # noqa: SLF001 - they are not public
         self._get_endpoint = get_endpoint

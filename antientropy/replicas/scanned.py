@@ -107,10 +107,16 @@ class ScannedReplica(BaseReplica):
         count = 0
         batches = iter_batches(self.store.read().batch_at, self.list_scanned_tokens(token_range), MERGE_ROWS_MAX)
         while batch := await run_blocking(next, batches, None):
-            await check_owners(sorted(set(batch.headers.tokens.tolist())))
+            await check_owners(tokens := sorted(set(batch.headers.tokens.tolist())))
             await self._check_identity()  # This node may have been connected to the database of an owner since.
-            rows = zip(batch.keys, batch.headers.versions.tolist(), batch.values, strict=True)
-            await self.application.drop(sorted(rows), check_turn)
+            rows = sorted(zip(batch.keys, batch.headers.versions.tolist(), batch.values, strict=True))
+            await self.application.drop(rows, check_turn)
+            try:
+                if self.application.has_dict_table:  # If the rows are not in a dict too, an owner may share them.
+                    await check_owners(tokens)
+            except BaseException:
+                await self.application.merge(rows)
+                raise
             count += len(batch)
         return count
 

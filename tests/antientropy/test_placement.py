@@ -282,8 +282,8 @@ def test_rows_are_no_longer_dropped_once_their_owner_is_down() -> None:
 
         a.hooks["drop"] = kill_owner
         result = await a.repair()
-        assert (result.state, len(result.handed_off)) == (RepairState.PARTIAL, 1)
-        assert len(a.rows) == len(KEYS) - len(a.dropped) > len(KEYS) / 2
+        assert (result.state, result.handed_off, set(a.rows)) == (RepairState.PARTIAL, (), set(KEYS))
+        assert 0 < len(a.dropped) < len(KEYS) / 2
 
 
 def test_owner_that_fails_delays_only_its_own_partitions_and_the_result_counts_the_others() -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections import UserDict
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +53,17 @@ def test_workers_on_one_database_drop_nothing(copies: int) -> None:
                 assert (result.state, result.handed_off) == (RepairState.PARTIAL, ())
                 assert "same store ID" in result.message
         assert rows == ALL_ROWS
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_workers_on_one_database_lose_nothing_if_each_passes_a_dict_as_its_table(copies: int) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        rows = ALL_ROWS.copy()
+        await start_nodes(cluster, *(nodes := [Node("abcd", copies, rows, {}) for _ in range(4)]))
+        for node in nodes:
+            await node.repair()
+            assert rows == ALL_ROWS
 
 
 def test_two_owners_on_one_database_are_not_two_copies() -> None:
@@ -138,8 +151,9 @@ def test_scan_that_lags_does_not_cost_the_last_copy(does_merge_work: bool) -> No
 def test_each_owner_merges_each_stray_row_once_however_slowly() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        nodes = a, b, c = await start(cluster, 3, "ab", 2)
-        set_ring(nodes, "bc")
+        tables: list[Any] = [UserDict() for _ in "abc"]  # They stand for those of databases.
+        a, b, c = map(partial(Node, "bc", 2), (ALL_ROWS.copy(), ALL_ROWS.copy(), {}), tables)
+        await start_nodes(cluster, a, b, c)
         merged: dict[str, Rows] = {"b": [], "c": []}
 
         async def merge_slowly(rows: Rows) -> None:
