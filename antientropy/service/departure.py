@@ -18,7 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from antientropy.errors import RepairError
+from antientropy.errors import PlacementError, RepairError
 from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate
 from peerkit.logs import get_logger
 
@@ -79,7 +79,11 @@ class Departure:
             await asyncio.gather(task, return_exceptions=True)
 
     async def _leave_placement(self) -> None:
-        if not await self._wait_until(lambda: not self._is_owner()):
+        try:
+            has_left = await self._wait_until(lambda: not self._is_owner())
+        except PlacementError as error:
+            raise _HandoffError(f"no other node may be left to take the rows: {error}") from None
+        if not has_left:
             raise _HandoffError(
                 f"the placement still names {self._node.membership.local_endpoint} as an owner; take the node out of "
                 "the placement first, or let the placement omit the members whose status is LEAVING"
@@ -133,7 +137,7 @@ class Departure:
                 return result
             if result.state is RepairState.CANCELLED or clock() > deadline:
                 break
-        raise _HandoffError(f"the rows of keyspace {keyspace} are not on all of their owners ({result.message})")
+        raise _HandoffError(f"the rows of keyspace {keyspace} cannot be handed off ({result.message})")
 
     async def _return_to_ring(self) -> None:
         """Apply rule 6 if the placement names the node again."""

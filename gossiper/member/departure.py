@@ -29,16 +29,16 @@ logger = get_logger(__name__)
 _HANDOVER_SECONDS_MAX: Final = 25.0
 
 
-async def hand_off(instance: Instance, timeout_seconds: float, *, force: bool) -> None:
-    """Run step 1, or raise ``LifecycleError``. ``timeout_seconds`` limits only the wait for the peers."""
+async def hand_off(instance: Instance, timeout_seconds: float, *, force: bool) -> str:
+    """Run step 1, and return the problems that ``force`` has overridden, or raise ``LifecycleError``."""
     runner = instance.runner
     if not (instance.handoffs and runner.is_gossiping and runner.engine.generation):
-        return  # Step 3 reports why a member that is in no cluster cannot leave.
+        return ""  # Step 3 reports why a member that is in no cluster cannot leave.
     if was_normal := runner.engine.local.status == Status.NORMAL:
         runner.execute(StatusChangeRequested(Status.LEAVING))
     try:
         await _wait_for_peers(runner, timeout_seconds)  # They would otherwise go on writing to this member.
-        await _run_handoffs(instance, force=force)
+        return await _run_handoffs(instance, force=force)
     except BaseException:
         if was_normal:
             with suppress(GossipError):  # The member has stopped.
@@ -46,7 +46,8 @@ async def hand_off(instance: Instance, timeout_seconds: float, *, force: bool) -
         raise
 
 
-async def _run_handoffs(instance: Instance, *, force: bool) -> None:
+async def _run_handoffs(instance: Instance, *, force: bool) -> str:
+    problems = []
     for handoff in instance.handoffs:
         problem = await run_on_loop(instance.calls.get_handler_loop(), handoff())
         if problem and instance.runner.engine.local.status == Status.BOOT:
@@ -55,6 +56,8 @@ async def _run_handoffs(instance: Instance, *, force: bool) -> None:
             raise LifecycleError(f"cannot leave: {problem}. This node stays. A forced leave may lose rows")
         if problem:
             logger.warning("leaving by force, although rows may be lost: %s", problem)
+            problems.append(problem)
+    return "; ".join(problems)
 
 
 async def hand_over(instance: Instance, reason: str) -> str:

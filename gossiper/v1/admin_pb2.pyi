@@ -491,7 +491,10 @@ class LeaveResponse(_message.Message):
     ENDPOINT_FIELD_NUMBER: _builtins.int
     INFORMED_PEERS_FIELD_NUMBER: _builtins.int
     UNINFORMED_PEERS_FIELD_NUMBER: _builtins.int
+    HANDOFF_PROBLEM_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
+    handoff_problem: _builtins.str
+    """The reason why the handoff of a forced leave has failed, or empty."""
     @_builtins.property
     def informed_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The live peers that confirmed the departure, in sorted order."""
@@ -506,10 +509,11 @@ class LeaveResponse(_message.Message):
         endpoint: _builtins.str = ...,
         informed_peers: _abc.Iterable[_builtins.str] | None = ...,
         uninformed_peers: _abc.Iterable[_builtins.str] | None = ...,
+        handoff_problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "informed_peers", b"informed_peers", "uninformed_peers", b"uninformed_peers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "handoff_problem", b"handoff_problem", "informed_peers", b"informed_peers", "uninformed_peers", b"uninformed_peers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -171,12 +171,17 @@ def _leave(node: NodeClient, handoff_timeout_seconds: float, *, force: bool) -> 
     if member is None or not (member.has_placement or member.has_replicator):
         return node.execute("Leave", _CONFIRMATION_SECONDS, timeout_seconds=_CONFIRMATION_SECONDS, force=force)
     continuation = "the decommission may continue; follow it with 'nodetool status' and 'nodetool repair_admin list'"
+    if member.has_placement:
+        click.echo("Handing off the rows; 'nodetool repair_admin list' shows the progress", err=True)
     try:
-        return node.execute("Leave", handoff_timeout_seconds, timeout_seconds=_CONFIRMATION_SECONDS, force=force)
+        response = node.execute("Leave", handoff_timeout_seconds, timeout_seconds=_CONFIRMATION_SECONDS, force=force)
     except KeyboardInterrupt:
         raise InterruptedCommandError(f"interrupted; {continuation}") from None
     except UnreachableError as error:
         raise UnreachableError(f"{error.message}; {continuation}", is_unsent=error.is_unsent) from None
+    if problem := to_single_line(response.handoff_problem):
+        click.echo(f"nodetool: warning: keep this node's store, which may have the only copies: {problem}", err=True)
+    return response
 
 
 @node_command(

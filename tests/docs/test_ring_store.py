@@ -65,6 +65,7 @@ class Node:
         arguments = [sys.executable, "-m", "gossiper_tools.nodetool", "-h", self.endpoint, *command.split()[1:]]
         result = subprocess.run(arguments, capture_output=True, text=True, timeout=60, check=False)
         assert result.returncode == status, result.stdout + result.stderr
+        self.errors = result.stderr
         return result.stdout
 
 
@@ -232,3 +233,4 @@ def test_decommission_without_a_new_owner_needs_force(start: Start) -> None:
     first.run_nodetool("nodetool decommission", status=1)
     assert re.search(rf"UN +{first.endpoint}", first.run_nodetool("nodetool status"))
     first.run_nodetool("nodetool decommission --force")
+    assert re.search(rf"keep this node's store.*{second.endpoint}", first.errors)

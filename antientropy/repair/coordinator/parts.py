@@ -95,7 +95,7 @@ async def delegate_part(context: RepairContext, coordinator: str, ranges: Sequen
 
     def check_alive() -> None:  # A node that hangs keeps its connection open.
         if not context.node.membership.is_alive(coordinator):
-            raise PeerError(coordinator, "has gone down; start it and run the repair again")
+            raise PeerError(coordinator, "has gone down; start it unless it has left, and run the repair again")
 
     with translate_errors(coordinator):
         request = _build_request(context, coordinator, ranges, turn)

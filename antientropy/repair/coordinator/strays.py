@@ -29,7 +29,7 @@ from antientropy.repair.rpc.transport import ADMIN_SERVICE, CallError
 from antientropy.v1 import admin_pb2
 from antientropy.v1 import repair_pb2 as pb
 
-_OLD_SENDER_REASON: Final = "has stray rows, but runs 0.4.0 and drops them only in its own repair; run one on it"
+_OLD_SENDER_REASON: Final = "has stray rows, but runs 0.4.0 and cannot drop them safely; upgrade it"
 
 
 async def find_members(context: RepairContext) -> set[str]:

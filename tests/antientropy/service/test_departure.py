@@ -99,7 +99,7 @@ def test_last_node_stays() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         (a,) = await start_ring(cluster, "a", 1)
-        with pytest.raises(LifecycleError, match="placement"):
+        with pytest.raises(LifecycleError, match=r"no other node .* placement"):
             await a.member.leave()
         assert (get_status(a, a), set(a.rows)) == (Status.NORMAL, set(KEYS))
 
@@ -240,7 +240,7 @@ def test_node_that_is_still_starting_stays() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         starting = asyncio.create_task(cluster.start_node(ENDPOINTS["a"], setup=attach))
-        await cluster.wait_until(lambda: members and members[0].has_joined)
+        await cluster.wait_until(lambda: any(member.has_joined for member in members))
         with pytest.raises(LifecycleError, match="not running"):
             await members[0].leave()
         await starting
