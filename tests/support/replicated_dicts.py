@@ -145,3 +145,8 @@ def sort_sources(cluster: MemoryCluster, stores: Iterable[S]) -> list[S]:
     while isinstance(step := decide(Situation(f"10.0.0.{len(cluster.nodes) + 1}:7000", list(untried)), 0), Copy):
         ordered.append(untried.pop(step.sources[0]))
     return ordered
+
+
+def attach_all(stores: list[SlowStore], member: AsyncGossiper) -> None:
+    for store in stores:
+        store.attach(member)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import pytest
 from commands import run_nodetool
-from replicated_dicts import HOUR, SlowStore, Store, fail, in_cluster, number_rows, start_settled
+from replicated_dicts import HOUR, SlowStore, Store, attach_all, fail, in_cluster, number_rows, start_settled
 
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError, Status
 from gossiper.testing import MemoryCluster
@@ -40,8 +41,8 @@ def test_leave_hands_over_all_keyspaces_once(is_cancelled: bool) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         old, new = ([SlowStore({}, HOUR, keyspace) for keyspace in "ab"] for _ in range(2))
-        await cluster.start_node(setup=lambda member: [store.attach(member) for store in old])
-        await cluster.start_node(setup=lambda member: [store.attach(member) for store in new])
+        for stores in old, new:
+            await cluster.start_node(setup=partial(attach_all, stores))
         await asyncio.sleep(70)
         for store in old:
             store.rows, store.scan_seconds, store.scanned_at = ROWS.copy(), 1, []

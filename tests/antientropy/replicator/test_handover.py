@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from commands import run_nodetool
-from replicated_dicts import HOUR, SlowStore, Store, count_scans, fail, in_cluster, number_rows
+from replicated_dicts import HOUR, SlowStore, Store, attach_all, count_scans, fail, in_cluster, number_rows
 
 from antientropy import AsyncReplicator, StoreError
 from antientropy.replicas.spool import Spool
@@ -34,11 +34,6 @@ async def start(cluster: MemoryCluster, count: int, *, workers: int = 1, **setti
     for store in stores:
         store.scanned_at.clear()
     return stores
-
-
-def attach_all(stores: list[SlowStore], member: AsyncGossiper) -> None:
-    for store in stores:
-        store.attach(member)
 
 
 async def time_stop(cluster: MemoryCluster, *members: AsyncGossiper) -> float:
