@@ -14,14 +14,18 @@ DEFAULT_PORTS: Final = range(16_384, 24_576)
 PORTS_PER_CLUSTER: Final = 64
 
 
+def is_under_pytest() -> bool:
+    """Return True in a run of pytest and in its subprocesses, which must share nothing with a development server."""
+    return "PYTEST_VERSION" in os.environ
+
+
 def choose_ports(cluster_name: str, user_id: int) -> range:
     """Return the loopback ports of a cluster. All versions must agree on the result.
 
-    Adding ``user_id`` instead of hashing it keeps users with consecutive ids apart. A run of pytest and its
-    subprocesses get other ports, so that they do not join a development server.
+    Adding ``user_id`` instead of hashing it keeps users with consecutive ids apart. Tests get other ports.
     """
     first_ports = DEFAULT_PORTS[::PORTS_PER_CLUSTER]
-    if "PYTEST_VERSION" in os.environ:
+    if is_under_pytest():
         user_id += len(first_ports) // 2
     first_port = first_ports[(zlib.crc32(cluster_name.encode()) + user_id) % len(first_ports)]
     return range(first_port, first_port + PORTS_PER_CLUSTER)

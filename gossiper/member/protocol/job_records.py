@@ -22,6 +22,7 @@ from gossiper.errors import LocalStateError
 from gossiper.limits import JOB_RECORDS_MAX
 from peerkit.files import FileLock, make_private, read_file, replace_file
 from peerkit.logs import LogLimiter, get_logger
+from peerkit.port_ranges import is_under_pytest
 from peerkit.user_directory import StateHomeError, open_user_directory
 
 logger = get_logger(__name__)
@@ -91,7 +92,7 @@ class RecordFile:
         if self._config.data_dir is not None:
             return self._config.data_dir / JOBS_FILE_NAME
         name = urllib.parse.quote(self._config.cluster_name, safe="")[:_NAME_LENGTH_MAX]
-        return open_user_directory() / f"{name}.jobs"
+        return open_user_directory() / (f"{name}.test-jobs" if is_under_pytest() else f"{name}.jobs")
 
     def _merge(self, records: Mapping[str, RunRecord], now_ms: int) -> dict[str, RunRecord]:
         """Merge ``records`` into the file, and return what it held before."""

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
 import uuid
 from pathlib import Path
 
 import pytest
 
-from gossiper import Gossiper
+from gossiper import GossipConfig, Gossiper
+from gossiper_tools.kvstore.devcluster.children import reserve_port
+from peerkit.user_directory import open_user_directory
 
 TEST = """
 import subprocess, sys
@@ -30,3 +33,15 @@ def test_tests_and_their_subprocesses_share_other_ports(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=90, check=False)
     assert "1 passed" in result.stdout, result.stdout
+
+
+def test_job_that_a_test_has_run_leaves_no_record_for_the_development_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    name, ran = uuid.uuid4().hex, threading.Event()
+    monkeypatch.setenv("PYTEST_VERSION", pytest.__version__)
+    with reserve_port() as port:
+        member = Gossiper(GossipConfig.local(cluster_name=name, listen=f"127.0.0.1:{port}"))
+        member.run_periodically("report", lambda _: ran.set(), interval_seconds=1)
+        with member:
+            assert ran.wait(60)
+    saved = {path.name for path in open_user_directory().glob(f"{name}.*jobs")}
+    assert saved == {f"{name}.test-jobs"}
