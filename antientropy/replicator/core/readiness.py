@@ -13,7 +13,7 @@ A rollout stops the old stores once the new ones are ready, so a store that is r
 4. After a missed push, the source may lack a write that only other filled stores have. The store then also repairs with
    those. One attempt must do, or a single broken store would block every rollout.
 5. A filled store can be emptied while it runs, as by a restore. An empty source therefore counts only if all other
-   filled stores are empty too.
+   filled stores are empty too. A broken one is skipped once two are empty, or an unused table would block a rollout.
 
 Times are seconds on one monotonic clock.
 """
@@ -107,8 +107,9 @@ def decide(situation: Situation, now: float) -> Copy | Wait | Filled:
     attempts, filled = situation.attempts, situation.filled
     if complete := [attempt for attempt in attempts if attempt.copy.are_filled and not attempt.fault]:
         source = next((attempt for attempt in complete if not attempt.is_empty), complete[-1])
-        others = sorted(set(filled).difference(*(attempt.copy.sources for attempt in complete)))
-        if source.is_empty and others:
+        copied = set[str]().union(*(attempt.copy.sources for attempt in complete))
+        tried = {attempt.copy.sources for attempt in attempts} if len(copied) > 1 else ()
+        if source.is_empty and (others := sorted(name for name in set(filled) - copied if (name,) not in tried)):
             if source is attempts[-1]:
                 return Copy(tuple(others), are_filled=True)
             return _choose_copy(situation._replace(filled=others), now)  # A broken one must not fail all again.

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
-from replicated_dicts import HOUR, Store, fail, in_cluster, number_rows, sort_sources, start
+from replicated_dicts import HOUR, Store, fail, in_cluster, number_rows, sort_sources, start, start_settled
 
 from antientropy import RepairState, token_of
 from antientropy.core import copies
@@ -33,6 +33,39 @@ def test_one_dropped_row_keeps_a_store_unready_until_merge_is_fixed() -> None:
         new.merge = new.store_rows
         await asyncio.sleep(70)
         assert (new.is_ready(), new.rows) == (True, ROWS)
+
+
+def test_store_stays_unready_if_its_merge_drops_other_rows_each_time() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (old,), new = await start(cluster, ROWS | {"large": (1, "v")}, interval_seconds=HOUR), Store({}, HOUR)
+        new.merge = lambda rows: new.store_rows(row for row in rows if row[0] in ROWS)
+        await cluster.start_node(setup=new.attach, wait=False)
+        await asyncio.sleep(20)
+        old.rows = ROWS | {f"large{number}": (1, "v") for number in range(50)}
+        await asyncio.sleep(200)
+        assert not new.is_ready()
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_store_whose_merge_drops_the_rows_has_not_taken_them_over(position: int) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, *others = await start_settled(cluster, 3)
+        others.pop(position).merge = lambda _: None
+        old.rows |= ROWS
+        await cluster.stop(old.member)
+        assert others[0].rows == ROWS
+
+
+def test_one_broken_store_does_not_block_a_keyspace_that_is_empty_on_two() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores = await start_settled(cluster, 3)
+        sort_sources(cluster, stores)[-1].scan = fail
+        await cluster.start_node(setup=(new := Store({}, HOUR)).attach, wait=False)
+        await asyncio.sleep(60)
+        assert new.is_ready()
 
 
 @pytest.mark.parametrize("kind", ["tombstones", "expired"])
