@@ -70,7 +70,7 @@ async def keep(node: LocalNode, request: pb.KeepRequest) -> AsyncGenerator[pb.Ke
     response = pb.KeepResponse(is_kept=True)
 
     async def write_rows() -> None:
-        response.has_system_table = await node.replicas[keyspace].keep(tokens)
+        response.has_system_table = await node.replicas[keyspace].keep(tokens, writes_all=request.is_after_drop)
 
     async with aclosing(_report_during(node, write_rows(), pb.KeepResponse)) as reports:
         async for report in reports:
@@ -153,9 +153,9 @@ class _Handoff:
             self.response.dropped_count += count
             self.response.stray_count -= count
 
-    async def _check_owners(self, owners: Sequence[str], tokens: Sequence[int]) -> None:
+    async def _check_owners(self, owners: Sequence[str], tokens: Sequence[int], *, is_after_drop: bool = False) -> None:
         """Apply rule 6, or raise ``PeerError``."""
-        request = pb.KeepRequest(keyspace=self._request.keyspace, turn=self._request.turn)
+        request = pb.KeepRequest(keyspace=self._request.keyspace, turn=self._request.turn, is_after_drop=is_after_drop)
         request.tokens = codec.encode_tokens(np.array(tokens, np.uint64))
         if self._failed_owners.keys().isdisjoint(owners):
             await asyncio.gather(*(self._call_keep(owner, request) for owner in owners))

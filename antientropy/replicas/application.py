@@ -335,6 +335,8 @@ class StoreAdapter:
         if error is not None:
             check_turn()
             logger.error("keyspace %s: drop() failed", self.keyspace, exc_info=error)
+            if self.has_dict_table:  # It may have removed some rows from a database that an owner shares.
+                await self.merge(rows)
             raise StoreError(f"drop() raised {error!r:.300} {LOG_HINT}")
 
     async def _write(

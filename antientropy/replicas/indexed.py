@@ -67,8 +67,8 @@ logger = get_logger(__name__)
 Arguments = TypeVarTuple("Arguments")
 Result = TypeVar("Result")
 Lease = AbstractAsyncContextManager[None]
-OwnerCheck = Callable[[Sequence[int]], Awaitable[None]]
-"""A coroutine function that raises an error unless all owners have the rows at the ascending tokens."""
+OwnerCheck = Callable[..., Awaitable[None]]
+"""Raises an error unless all owners have the rows at the ascending tokens. It takes the flag ``is_after_drop``."""
 ThreadRunner = Callable[..., Awaitable[Any]]
 """A coroutine function that calls its first argument with the others in a worker thread."""
 
@@ -364,7 +364,7 @@ class BaseReplica(ABC):
         """Return the ascending tokens of the rows that :meth:`prepare` has found in a range."""
         return []
 
-    async def keep(self, tokens: Sequence[int]) -> bool:  # noqa: ARG002 - its index does not lag
+    async def keep(self, tokens: Sequence[int], *, writes_all: bool) -> bool:  # noqa: ARG002 - its index does not lag
         """Raise ``StoreError`` unless the store has the rows that another node is about to give up.
 
         Returns:

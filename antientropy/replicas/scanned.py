@@ -87,13 +87,13 @@ class ScannedReplica(BaseReplica):
         """Return the ascending tokens of the rows of a range."""
         return sorted({token for part in self.store.read().digests([token_range]) for token in part.tokens.tolist()})
 
-    async def keep(self, tokens: Sequence[int]) -> bool:
+    async def keep(self, tokens: Sequence[int], *, writes_all: bool) -> bool:
         """Write the rows at ``tokens`` to the store, and raise ``StoreError`` unless it is the one that was scanned.
 
         Returns:
             Whether the store has a system table, without which that cannot be checked.
         """
-        await self.store.merge_again(tokens)
+        await self.store.merge_again(tokens, writes_all=writes_all)
         await self._check_identity()
         return self.application.has_system_table
 
@@ -113,7 +113,7 @@ class ScannedReplica(BaseReplica):
             await self.application.drop(rows, check_turn)
             try:
                 if self.application.has_dict_table:  # If the rows are not in a dict too, an owner may share them.
-                    await check_owners(tokens)
+                    await check_owners(tokens, is_after_drop=True)
             except BaseException:
                 await self.application.merge(rows)
                 raise

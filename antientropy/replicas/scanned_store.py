@@ -199,7 +199,10 @@ class ScannedStore:
         counts, self._absent_keys = self.counts, check.list_absent_keys()
         counts.is_checked, counts.outdated = True, check.outdated_count
         counts.dropped = int(np.isin(self._absent_keys, self._earlier_absent_keys).sum())
-        counts.may_have_dropped = len(self._absent_keys) > 0 and len(self._earlier_absent_keys) == 0
+        # If the earlier ones have all gone, rows do expire. With a clock that is ahead, a few are then always missing.
+        counts.may_have_dropped = len(self._absent_keys) > (
+            self.row_count // 10 if len(self._earlier_absent_keys) else 0
+        )
         problem = check.describe_problem(needs_all=needs_all or counts.dropped > 0)
         self._has_failed_check = bool(problem)
         if problem:  # The rows stay unchecked, because a check is run again if its result has expired unread.
@@ -237,8 +240,8 @@ class ScannedStore:
         await run_blocking(self._add_to_copy, merged, skipped)
         return len(merged)
 
-    async def merge_again(self, tokens: Sequence[int]) -> None:
-        """Pass the rows at the ascending ``tokens`` to ``merge``, unless it has got them since the scan.
+    async def merge_again(self, tokens: Sequence[int], *, writes_all: bool) -> None:
+        """Pass the rows at the ascending ``tokens`` to ``merge``: all, or those that it has not got since the scan.
 
         A scan that lags behind its database shows rows that have been dropped, so only a write proves a copy.
 
@@ -246,7 +249,8 @@ class ScannedStore:
             StoreError: ``merge`` has failed, or the copy has no row at one of the tokens.
         """
         reader = self.read()
-        batches = iter_batches(reader.batch_at, await run_blocking(reader.select_scanned, tokens), MERGE_ROWS_MAX)
+        scanned = await run_blocking(reader.select_scanned, tokens)
+        batches = iter_batches(reader.batch_at, tokens if writes_all else scanned, MERGE_ROWS_MAX)
         while rows := await run_blocking(next, batches, None):
             for call in _split_into_calls(rows, _sort_by_key(rows, range(len(rows)))):
                 if (error := await self._call_merge(rows, call)) is not None:

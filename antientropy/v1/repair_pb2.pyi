@@ -1194,21 +1194,25 @@ class KeepRequest(_message.Message):
     KEYSPACE_FIELD_NUMBER: _builtins.int
     TURN_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    IS_AFTER_DROP_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     turn: _builtins.int
     """The ID of the scan that has found the rows on the owner. It must still have the turn."""
     tokens: _builtins.bytes
     """The tokens of the rows, as in FetchRequest. If there are none, the owner only checks its turn and its store."""
+    is_after_drop: _builtins.bool
+    """The caller has dropped the rows, perhaps from the owner's own database, so the owner writes all of them again."""
     def __init__(
         self,
         *,
         keyspace: _builtins.str = ...,
         turn: _builtins.int = ...,
         tokens: _builtins.bytes = ...,
+        is_after_drop: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "tokens", b"tokens", "turn", b"turn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_after_drop", b"is_after_drop", "keyspace", b"keyspace", "tokens", b"tokens", "turn", b"turn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

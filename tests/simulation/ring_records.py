@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import UserDict
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -27,7 +28,8 @@ class Node:
     views: list[tuple[float, Ring]]
     """Each view of the ring that this node has had, with the time at which it began."""
     rows: dict[str, Row] = field(default_factory=dict)
-    system_table: dict[str, str] = field(default_factory=dict)
+    system_table: UserDict[str, str] = field(default_factory=UserDict)
+    """It stands for the table of a database. With a dict, a handoff would write the rows again and hide a loss."""
     drops: list[tuple[float, Row, Repair | None]] = field(default_factory=list)
     """The rows that have left this machine, each with its time and repair. One that has left with a disk has none."""
     delay_seconds: dict[str, float] = field(default_factory=dict)
@@ -51,7 +53,7 @@ class Node:
     def unmount(self, now: float) -> None:
         """Go on with an empty database."""
         self.drops = [*self.drops, *((now, row, None) for row in self.rows.values())]
-        self.rows, self.system_table = {}, {}
+        self.rows, self.system_table = {}, UserDict()
 
     def has_lost(self, row: Row, since: float) -> bool:
         """Return whether the row, or a newer version, has left with a disk."""

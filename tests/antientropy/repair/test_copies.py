@@ -66,6 +66,27 @@ def test_workers_on_one_database_lose_nothing_if_each_passes_a_dict_as_its_table
             assert rows == ALL_ROWS
 
 
+@pytest.mark.parametrize("event", ["write between the scans", "drop fails halfway"])
+def test_workers_with_a_dict_each_keep_every_row(event: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        rows = ALL_ROWS.copy() if event == "drop fails halfway" else {}
+        await start_nodes(cluster, a := Node("ab", 1, rows, {}), Node("ab", 1, rows, {}))
+
+        async def write(_: object) -> None:
+            del a.hooks["scan"]
+            await asyncio.sleep(1)
+            rows.update(ALL_ROWS)
+
+        def drop_one(dropped: Rows) -> None:
+            del rows[dropped[0][0]]
+            raise ConnectionError
+
+        a.hooks |= {"drop": drop_one} if rows else {"scan": write}
+        await a.repair()
+        assert rows == ALL_ROWS
+
+
 def test_two_owners_on_one_database_are_not_two_copies() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
