@@ -16,7 +16,8 @@ The oracle reads the stores directly. These are its invariants:
                       names. The participants agreed on the owners, the initiator still named them when the drops
                       started, and those owners got the rows that the participants had at the start or for their
                       scan. Each running member that the initiator saw alive is a participant.
-``stray_left``        After such a repair, no other participant still has one of those rows.
+``stray_left``        After such a repair, no other participant still has one of those rows, unless it is
+                      leaving and the result counts them.
 ``no_convergence``    After the faults, the first completed repair from a random node leaves the newest version of
                       each row, tombstones included, on exactly its owners. If there are schedulers, they start it.
 ``scan_rate``         After the faults, the schedulers scan each node in every period, and only as often as one
@@ -271,6 +272,7 @@ class RingSimulation:
                 self._report("false_completion", f"{node.endpoint} has not repaired partition {partition}")
                 return
             holders = {other.endpoint for other in participants if repair.list_kept_rows(other, partition)}
+            holders -= {endpoint for endpoint in result.stray_rows if self.machines[endpoint].leaves_until >= since}
             if not any(holders <= owners for owners in repaired):
                 strays = sorted(holders - repaired[-1])
                 self._report("stray_left", f"{node.endpoint} has left rows of partition {partition} on {strays}")

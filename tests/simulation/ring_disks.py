@@ -11,6 +11,7 @@ one more invariant:
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import Final
 
 from gossiper import GossipError
@@ -111,13 +112,14 @@ class DiskSimulation(RingSimulation):
             self._publish(ring)
         self._record("decommission", node.endpoint)
         node.accepts_writes, rows = False, list(node.rows.values())
+        node.leaves_until = math.inf
         try:
             await process[0].leave()
         except GossipError as error:
             self._record("refused decommission", f"{node.endpoint} {error}")
             return
         finally:
-            node.accepts_writes = True
+            node.accepts_writes, node.leaves_until = True, _get_time()
         self._record("left", node.endpoint)
         others = [other for other in self.machines.values() if other is not node]
         for row in rows:

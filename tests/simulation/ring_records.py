@@ -39,6 +39,8 @@ class Node:
     has_scheduler: bool = False
     crash_count: int = 0
     accepts_writes: bool = True
+    leaves_until: float = 0.0
+    """The end of its last ``leave()``, during which it keeps its rows because the leave may fail."""
     is_crashing: bool = False
     """True while a killed process cleans up, which a real one cannot do."""
     scan_count: int = 0

@@ -107,9 +107,9 @@ def decide(situation: Situation, now: float) -> Copy | Wait | Filled:
     attempts, filled = situation.attempts, situation.filled
     if complete := [attempt for attempt in attempts if attempt.copy.are_filled and not attempt.fault]:
         source = next((attempt for attempt in complete if not attempt.is_empty), complete[-1])
-        copied = set[str]().union(*(attempt.copy.sources for attempt in complete))
-        tried = {attempt.copy.sources for attempt in attempts} if len(copied) > 1 else ()
-        if source.is_empty and (others := sorted(name for name in set(filled) - copied if (name,) not in tried)):
+        checked = set[str]().union(*(attempt.copy.sources for attempt in complete))
+        tried = {attempt.copy.sources for attempt in attempts} if len(checked) > 1 else ()
+        if source.is_empty and (others := sorted(name for name in set(filled) - checked if (name,) not in tried)):
             if source is attempts[-1]:
                 return Copy(tuple(others), are_filled=True)
             return _choose_copy(situation._replace(filled=others), now)  # A broken one must not fail all again.
