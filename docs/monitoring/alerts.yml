@@ -110,7 +110,7 @@ groups:
         # Some copy is missing throughout a rolling restart, so the first part times each node that is down separately.
         expr: |
           max by (cluster) (kvstore_partitions_underreplicated)
-            * on (cluster) group_right() max by (cluster, endpoint) (kvstore_node_down) > 0
+            * on (cluster) group_right() max by (cluster, endpoint, exported_endpoint) (kvstore_node_down) > 0
           or on (cluster) max by (cluster) (kvstore_partitions_underreplicated) > 0
         for: 30m
         labels: { severity: warning }
@@ -135,11 +135,12 @@ groups:
     rules:
       - alert: KvstoreNodeIsDown
         # MemberDown ignores a node that has announced its stop, but that node still owns data.
-        expr: max by (cluster, endpoint) (kvstore_node_down) > 0
+        # The Prometheus Operator sets its own label endpoint, and ours then becomes exported_endpoint.
+        expr: max by (cluster, endpoint, exported_endpoint) (kvstore_node_down) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The kvstore node {{ $labels.endpoint }} is stopped, drained or unreachable"
+          summary: "The kvstore node {{ or $labels.exported_endpoint $labels.endpoint }} is stopped, drained or unreachable"
           description: "Restart it. If it will not return, run nodetool removenode."
       - alert: NoKvstoreNodeReports
         # A member without a store, such as gossiper run, keeps NoMemberReports silent.

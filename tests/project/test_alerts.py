@@ -112,3 +112,26 @@ def test_healthy_cluster_neither_hides_nor_shares_the_alerts_of_another(tmp_path
     command = [find_program("promtool"), "test", "rules", str(path)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_each_node_that_is_down_is_named_if_the_scraper_has_its_own_label_endpoint(tmp_path: Path) -> None:
+    rules = [rule for group in yaml.safe_load(RULES_PATH.read_text())["groups"] for rule in group["rules"]]
+    [rule] = [rule for rule in rules if rule["alert"] == "KvstoreNodeIsDown"]
+    nodes = {"a:1": {"endpoint": "a:1"}} | {at: {"endpoint": "web", "exported_endpoint": at} for at in ("b:1", "c:1")}
+    series, alerts = [], []
+    for at, labels in nodes.items():
+        text = ",".join(f'{key}="{value}"' for key, value in labels.items())
+        series.append({"series": f"kvstore_node_down{{{text}}}", "values": ONE})
+        summary = f"The kvstore node {at} is stopped, drained or unreachable"
+        alerts.append(
+            {"exp_labels": labels | rule["labels"], "exp_annotations": rule["annotations"] | {"summary": summary}}
+        )
+    test = {
+        "interval": "1m",
+        "input_series": series,
+        "alert_rule_test": [{"eval_time": "1h", "alertname": rule["alert"], "exp_alerts": alerts}],
+    }
+    (path := tmp_path / "tests.yml").write_text(yaml.safe_dump({"rule_files": [str(RULES_PATH)], "tests": [test]}))
+    command = [find_program("promtool"), "test", "rules", str(path)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
