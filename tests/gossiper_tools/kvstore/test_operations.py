@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,6 +14,7 @@ from kv_nodes import InProcessNodes, create_client, fails_with, get_alive_endpoi
 
 from gossiper_tools.kvstore import Consistency, KvStoreNode, Mutation
 from gossiper_tools.kvstore.errors import StartError
+from peerkit.rpc.channels import CONNECTION_AGE_OPTIONS
 
 pytestmark = pytest.mark.slow
 
@@ -122,6 +124,21 @@ async def test_drain_ends_gossip_and_service(nodes: InProcessNodes) -> None:
             await client.get(b"city", consistency=Consistency.LOCAL)
     assert not (await nodes.nodetool(second, "info", "--output", "json")).json["gossip_active"]
     assert "restart" in (await nodes.nodetool(second, "decommission")).err
+
+
+@pytest.mark.slow
+async def test_scan_outlives_the_age_limit_of_its_connection(
+    nodes: InProcessNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    grace_ms = CONNECTION_AGE_OPTIONS["max_connection_age_grace_ms"] // 120  # Two minutes pass in each second.
+    options = {"max_connection_age_ms": 500, "max_connection_age_grace_ms": grace_ms}
+    monkeypatch.setattr("gossiper_tools.kvstore.node.CONNECTION_AGE_OPTIONS", options)
+    async with create_client(await nodes.start("1", replication_factor=1)) as client:
+        for number in range(100):
+            await client.put(b"%d" % number, bytes(500_000))
+        await anext(rows := client.scan())
+        await asyncio.sleep(5)
+        assert len([row.key async for row in rows]) == 99
 
 
 async def test_seed_file_is_reloaded(nodes: InProcessNodes, tmp_path: Path) -> None:
