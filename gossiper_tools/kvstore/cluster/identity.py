@@ -234,6 +234,11 @@ class Identity:
             reason = "no member replies, and a replacement never starts a cluster; add a running member to the seeds"
         elif old is None:
             reason = "it is not a member; check nodetool status, or join as a new node"
+        elif (old.datacenter, old.rack) != (self._gossiper.config.datacenter, self._gossiper.config.rack):
+            reason = (
+                f"it is in the data center {old.datacenter!r} and the rack {old.rack!r}; give this node the same ones, "
+                "or remove that member and join as a new node"
+            )
         elif not self._is_silent(old) or self._find_live_endpoints(old.host_id, known, reports):
             reason = f"{old.endpoint} is alive; stop it first"
         elif self._needs_majority and reached_count < count_majority(len(known.members)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -199,6 +200,17 @@ async def test_unknown_member_is_not_replaced(nodes: Machines) -> None:
     await nodes.found()
     with pytest.raises(ClusterError, match="not a member"):
         await nodes.start(4, replace="127.0.0.9:7000")
+
+
+@pytest.mark.parametrize("setting", ["datacenter", "rack"])
+@pytest.mark.slow
+@on_machines
+async def test_member_is_not_replaced_from_another_place(nodes: Machines, setting: str) -> None:
+    await create_cluster(nodes, 3)
+    await nodes.stop(3)
+    place: dict[str, Any] = {setting: "East"}
+    with pytest.raises(ClusterError, match="give this node the same"):
+        await nodes.start(4, replace=nodes.machine(3).host_id, **place)
 
 
 @pytest.mark.parametrize("departure", ["removed", "replaced"])
