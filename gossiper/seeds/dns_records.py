@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-from typing import Final
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, TypeVar
 
 import dns.name
 from dns.asyncresolver import Resolver
@@ -22,10 +24,14 @@ from gossiper.errors import SeedError
 DNS_TIMEOUT_SECONDS: Final = 5.0
 #: The number of query attempts within the timeout, to tolerate lost datagrams.
 _QUERY_ATTEMPTS: Final = 5
+#: The number of those attempts for which an AAAA query is awaited.
+_IPV6_ATTEMPTS: Final = 2
 #: The maximum number of targets for one SRV name. Each target requires two queries.
 SRV_TARGETS_MAX: Final = 512
 #: The maximum number of concurrent lookups for one SRV name. A name server may treat a larger burst as an attack.
 _CONCURRENT_LOOKUPS_MAX: Final = 16
+
+_T = TypeVar("_T")
 
 
 async def look_up(name: str, port: int | None) -> dict[str, tuple[str, ...]]:
@@ -45,7 +51,7 @@ async def look_up(name: str, port: int | None) -> dict[str, tuple[str, ...]]:
             resolver.timeout = DNS_TIMEOUT_SECONDS / _QUERY_ATTEMPTS
             if port is None:
                 return await _resolve_srv(resolver, name)
-            addresses = await _resolve_addresses(resolver, name)
+            addresses = await _search(resolver, name, _resolve_addresses)
             return {format_endpoint(address, port): (name.removesuffix("."),) for address in addresses}
     except TimeoutError:
         raise SeedError(f"no response from the name server within {DNS_TIMEOUT_SECONDS:g} s") from None
@@ -53,20 +59,50 @@ async def look_up(name: str, port: int | None) -> dict[str, tuple[str, ...]]:
         raise SeedError(_describe_error(error)) from None
 
 
-async def _resolve_addresses(resolver: Resolver, name: dns.name.Name | str) -> list[str]:
-    """Return the sorted addresses in the A and AAAA records of ``name``. Raise SeedError if there are none."""
-    # Avoid resolve_name, which never retries. The A query uses the name that the AAAA query found in the search list.
-    ipv6_answer = await resolver.resolve(name, "AAAA", search=True, raise_on_no_answer=False)
-    ipv4_answer = await resolver.resolve(ipv6_answer.qname, "A", raise_on_no_answer=False)
-    addresses = {ipaddress.ip_address(record.address) for record in (*ipv4_answer, *ipv6_answer)}
+async def _search(resolver: Resolver, name: str, query: Callable[[Resolver, dns.name.Name], Awaitable[_T]]) -> _T:
+    """Return the first answer for a name in the search list. As in the system's resolver, no error ends the search."""
+    errors: list[Exception] = []
+    for candidate in _list_candidates(resolver, dns.name.from_text(name, None)):
+        try:
+            return await query(resolver, candidate)
+        except (DNSException, SeedError) as error:
+            errors.append(error)
+    raise min(errors, key=lambda error: isinstance(error, NXDOMAIN))
+
+
+def _list_candidates(resolver: Resolver, name: dns.name.Name) -> list[dns.name.Name]:
+    """Return the absolute names to try, in the order of ``resolv.conf``."""
+    if name.is_absolute():
+        return [name]
+    itself, domains = name + dns.name.root, resolver.search or [resolver.domain]
+    others = [name + domain for domain in domains if domain != dns.name.root]
+    return [itself, *others] if len(name) > (1 if resolver.ndots is None else resolver.ndots) else [*others, itself]
+
+
+async def _resolve_addresses(resolver: Resolver, name: dns.name.Name) -> list[str]:
+    """Return the sorted addresses of an absolute name, or raise the reason why it has none."""
+
+    async def query(kind: str) -> list[str] | DNSException:
+        try:
+            return [record.address for record in await resolver.resolve(name, kind, raise_on_no_answer=False)]
+        except DNSException as error:
+            return error
+
+    results = [await query("A")]
+    if not isinstance(results[0], NXDOMAIN):
+        with suppress(TimeoutError):  # Some servers reject or ignore every AAAA query (RFC 4074).
+            async with asyncio.timeout(_IPV6_ATTEMPTS * resolver.timeout):
+                results.append(await query("AAAA"))
+    addresses = {ipaddress.ip_address(text) for result in results if isinstance(result, list) for text in result}
     if not addresses:
-        raise SeedError("the name has neither A nor AAAA records")
+        errors = (result for result in results if isinstance(result, DNSException))
+        raise next(errors, SeedError("the name has neither A nor AAAA records"))
     return [str(address) for address in sorted(addresses, key=lambda a: (a.version, int(a)))]
 
 
 async def _resolve_srv(resolver: Resolver, name: str) -> dict[str, tuple[str, ...]]:
     """Return the endpoints in the SRV records of ``name``, ordered by priority and then by weight."""
-    answer = await resolver.resolve(name, "SRV", search=True)
+    answer = await _search(resolver, name, lambda _, candidate: resolver.resolve(candidate, "SRV"))
     records = sorted(answer, key=lambda record: (record.priority, -record.weight, record.target, record.port))
     targets: list[dns.name.Name] = list(dict.fromkeys(record.target for record in records))
     if len(targets) > SRV_TARGETS_MAX:
