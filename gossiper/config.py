@@ -18,6 +18,7 @@ from gossiper.seeds import parse_entries
 from gossiper.version import __version__
 from peerkit.host_names import check_host_patterns
 from peerkit.settings import SettingsError, build_from_environment, find_type_errors
+from peerkit.text import find_typing_error
 from peerkit.tls.errors import TlsError
 from peerkit.tls.settings import SECURITY_KEYS, SecuritySettings, find_security_errors, load_credentials
 
@@ -223,6 +224,10 @@ class GossipConfig(SecuritySettings):
         for key, text in (("datacenter", self.datacenter), ("rack", self.rack)):
             if not text or not text.isprintable():
                 errors.append(f"{key}: must be a non-empty printable string, got {text!r}")
+        for key in ("cluster_name", "datacenter", "rack"):
+            is_reported = any(error.startswith(f"{key}:") for error in errors)
+            if not is_reported and (problem := find_typing_error(text := getattr(self, key))):
+                errors.append(f"{key}: {problem}, got {text!r}")
         for key, choices in _SETTING_CHOICES.items():
             if getattr(self, key) not in choices:
                 errors.append(f"{key}: must be {', '.join(choices[:-1])} or {choices[-1]}, got {getattr(self, key)!r}")

@@ -56,6 +56,7 @@ from antientropy.v1.admin_pb2 import RepairPart
 from gossiper import AsyncGossiper, Gossiper, LifecycleError
 from peerkit.rpc import channels
 from peerkit.rpc.admission import require_ready, require_tls
+from peerkit.text import find_typing_error
 from peerkit.tls.credentials import Tls
 from peerkit.tls.identity import NODE
 
@@ -131,7 +132,8 @@ class RepairService:
         check_type("config", config, RepairConfig)
         check_type("gossiper", gossiper, Gossiper | AsyncGossiper | None)
         check_type("listen", listen, str | None)
-        check_type("cluster_name", cluster_name, str)
+        if problem := find_typing_error(check_type("cluster_name", cluster_name, str)):
+            raise ConfigError([f"cluster_name: {problem}, got {cluster_name!r}"])
         check_type("transport", transport, PeerTransport | None)
         check_type("random", random, Random | None)  # noqa: S311 - this only names the class
         for name, function in ("placement", placement), ("clock", clock), ("get_credentials", get_credentials):

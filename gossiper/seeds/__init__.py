@@ -34,6 +34,7 @@ from typing import Final
 
 from gossiper.core.model.endpoints import canonical_endpoint, expand_port_range, parse_endpoint
 from gossiper.errors import ConfigError, SeedError
+from peerkit.files import decode_text
 from peerkit.logs import LogLimiter, get_logger
 
 logger = get_logger(__name__)
@@ -267,11 +268,11 @@ def _parse_seed_file(path: Path) -> list[str]:
             raise SeedError("not a regular file")  # opening a pipe would block until it has a writer
         if file_stat.st_size > SEED_FILE_BYTES_MAX:
             raise SeedError(f"the file is larger than {SEED_FILE_BYTES_MAX} bytes; check that it is a seed list")
-        lines = path.read_text(encoding="utf-8-sig").split("\n")
+        lines = decode_text(path.read_bytes()).split("\n")
     except OSError as error:
         raise SeedError(f"the file cannot be read: {error.strerror or error}") from None
     except UnicodeDecodeError:
-        raise SeedError("the file is not UTF-8 text") from None
+        raise SeedError("the file is not valid UTF-16; save it as UTF-8") from None
     seeds: list[str] = []
     bad_lines: list[str] = []
     for number, line in enumerate(lines, 1):

@@ -42,7 +42,9 @@ def read_deny_list(directory: Path, roles: RoleMap, cluster: str) -> DenyList:
     """Return the deny list of ``cluster`` in ``directory``. A missing one is empty."""
     path = directory / DENY_FILE
     try:
-        text = decode_text(read_file(path), "replace")
+        text = decode_text(read_file(path))
+    except UnicodeDecodeError:
+        return DenyList(error=f"cannot read {path}: it is not valid UTF-16; save it as UTF-8")
     except OSError as error:
         if isinstance(error, FileNotFoundError) and not path.is_symlink():
             return DenyList()

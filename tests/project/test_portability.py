@@ -33,10 +33,10 @@ def test_failed_lazy_import_shows_its_cause(package: str, name: str) -> None:
     assert "O_NOFOLLOW" in result.stderr.splitlines()[-1]
 
 
-def test_output_with_a_legacy_encoding_is_approximated(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_with_a_legacy_encoding_is_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(output := io.BytesIO(), "cp437"))
-    assert run_command(click.Command("show", callback=lambda: click.echo("é▁▇…日")), "show", []) == 0
-    assert output.getvalue().decode("cp437") == "é_*...\\u65e5\n"
+    assert run_command(click.Command("show", callback=lambda: click.echo("é▁日")), "show", []) == 0
+    assert output.getvalue().decode("cp437") == "é\\u2581\\u65e5\n"
 
 
 async def test_reserved_port_is_skipped_or_explained(monkeypatch: pytest.MonkeyPatch) -> None:

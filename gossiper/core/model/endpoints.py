@@ -39,6 +39,11 @@ def parse_endpoint(text: str) -> tuple[str, int]:
 
 
 def _canonical_host(host: str, text: str) -> str:
+    if "://" in host:
+        raise ValueError(f"invalid endpoint {text!r}: expected host:port, without a scheme")
+    if re.search(r":\d+(-\d+)?[\s,;|]", host):
+        advice = "use a list in code and in TOML, one line for each in a seed file, and commas elsewhere"
+        raise ValueError(f"invalid endpoint {text!r}: several endpoints have the wrong separator; {advice}")
     if host.startswith("[") and host.endswith("]"):
         if "%" in host:
             raise ValueError(

@@ -8,7 +8,7 @@ import itertools
 import logging
 import os
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -130,7 +130,8 @@ async def test_a_file_has_an_endpoint_per_line(tmp_path: Path) -> None:
     ("content", "pattern"),
     [
         (b"# later\n\n", "no seeds"),
-        (b"10.0.0.1:7000\n\xff\xfe:7000\n", "UTF-8"),
+        (b"10.0.0.1:7000\n\xff\xfe:7000\n", "line 2.*not a host name"),
+        (b"\xff\xfe1", "UTF-16"),
         (b"#" * (SEED_FILE_BYTES_MAX + 1), f"larger .*{SEED_FILE_BYTES_MAX} bytes"),
         (
             b"a:1\nnowhere\n# x\na:0\n",
@@ -322,13 +323,13 @@ async def test_resolution_failure_is_reported(
         ("_d._udp.no", "SRV"): ["0 0 0 good."],
         ("_e._udp.no", "SRV"): ["0 0 1 a.", "0 0 1 b.", "0 0 1 c."],
     }
-    server.rcodes = {("sick", "AAAA"): dns.rcode.SERVFAIL}
+    server.rcodes = {("sick", "A"): dns.rcode.SERVFAIL}
     monkeypatch.setattr("gossiper.seeds.SEEDS_MAX", 2)
     monkeypatch.setattr(dns_records, "SRV_TARGETS_MAX", 2)
     assert keyword in await get_load_error(entry)
 
 
-@pytest.mark.parametrize("silent", [("slow", "AAAA"), ("_s._tcp.slow", "SRV"), None])
+@pytest.mark.parametrize("silent", [("slow", "A"), ("_s._tcp.slow", "SRV"), None])
 async def test_unresponsive_name_server_times_out(
     server: NameServer, monkeypatch: pytest.MonkeyPatch, silent: tuple[str, str] | None
 ) -> None:
@@ -338,6 +339,23 @@ async def test_unresponsive_name_server_times_out(
     server.sends_garbage = silent is None
     assert "within 0.5 s" in await get_load_error("srv:_s._tcp.slow.")
     assert asyncio.all_tasks() == {asyncio.current_task()}
+
+
+@pytest.mark.parametrize("rcode", [dns.rcode.NXDOMAIN, dns.rcode.REFUSED, dns.rcode.SERVFAIL, None])
+async def test_broken_aaaa_reply_hides_no_address(server: NameServer, rcode: dns.rcode.Rcode | None) -> None:
+    server.records = {("peers.svc", "A"): ["127.0.0.2"]}
+    if rcode is None:
+        server.silent = {("peers.svc", "AAAA")}
+    else:
+        server.rcodes = {("peers.svc", "AAAA"): rcode}
+    assert await load_seeds("dns:peers:7000") == ("127.0.0.2:7000",)
+
+
+@pytest.mark.parametrize("rcode", [dns.rcode.NOERROR, dns.rcode.SERVFAIL])
+async def test_search_goes_on_after_a_domain_without_an_answer(server: NameServer, rcode: dns.rcode.Rcode) -> None:
+    server.records = {("peers.svc", "A"): ["127.0.0.2"], ("_p._tcp.peers.svc", "SRV"): ["0 0 1 peers.svc."]}
+    server.rcodes = {(f"{name}.app.svc", kind): rcode for name in ("peers", "_p._tcp.peers") for kind in ("A", "SRV")}
+    assert await load_seeds("dns:peers:7000", "srv:_p._tcp.peers") == ("127.0.0.2:7000", "127.0.0.2:1")
 
 
 async def test_lost_datagram_is_retried(server: NameServer) -> None:
@@ -381,11 +399,11 @@ def test_sources_are_reloaded_every_interval_with_jitter(
     path = tmp_path / "seeds"
     path.write_text(A)
     times: list[float] = []
-    read_text: Callable[..., str] = Path.read_text
+    read_bytes = Path.read_bytes
 
-    def read_and_record_time(self: Path, *args: Any, **options: Any) -> str:
+    def read_and_record_time(self: Path) -> bytes:
         times.append(asyncio.get_running_loop().time())
-        return read_text(self, *args, **options)
+        return read_bytes(self)
 
     async def scenario() -> None:
         seeds = make_seeds(f"file:{path}")
@@ -399,7 +417,7 @@ def test_sources_are_reloaded_every_interval_with_jitter(
         assert seeds.seeds == (A,)
 
     monkeypatch.setattr("gossiper.seeds.RELOAD_INTERVAL_SECONDS", 10)
-    monkeypatch.setattr(Path, "read_text", read_and_record_time)
+    monkeypatch.setattr(Path, "read_bytes", read_and_record_time)
     run(scenario())
     gaps = [later - earlier for earlier, later in itertools.pairwise(times)]
     assert all(9 <= gap <= 11 for gap in gaps)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import gzip
 import json
+import re
 import socket
 import subprocess
 import sys
 import tempfile
+import unicodedata
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from unittest.mock import patch
@@ -21,7 +24,7 @@ from gossiper_tools.kvstore.cli import main
 from gossiper_tools.kvstore.client import KeyValue, Mutation
 from gossiper_tools.kvstore.devcluster import demo
 from gossiper_tools.kvstore.errors import InputError, KvStoreError
-from gossiper_tools.kvstore.jsonl import escape_bytes, load_file, row_to_json
+from gossiper_tools.kvstore.jsonl import format_row, load_file, row_to_json
 from peerkit.files import FileLock
 
 
@@ -167,6 +170,13 @@ def test_non_string_values_are_stored_as_json(tmp_path: Path) -> None:
         (b"nonsense", "invalid JSON"),
         (b"\xff", "invalid JSON"),
         (b"[1]", "JSON object"),
+        (b"city;Paris", "convert CSV"),
+        (b'{"key": "M\xfcnchen", "value": ""}', "not UTF-8"),
+        (b'{"key": "x", "value": "", "deleted": 1}', "true or false, got 1"),
+        (b'{"key": null, "value": ""}', "string or a number, got null"),
+        (b'{"key": "x", "key": "y", "value": ""}', "twice"),
+        (b'{"key": "x", "key_base64": "eQ==", "value": ""}', "exactly one"),
+        (b'{"key_base64": 1234, "value": ""}', "must be a string"),
         (b'{"value": "x"}', "key_base64"),
         (b'{"key": "x"}', "value_base64"),
         (b'{"key_base64": "!!", "value": ""}', "Only base64 data is allowed"),
@@ -209,11 +219,44 @@ def test_printed_rows_can_be_loaded_again(
     assert {mutation.key: None if mutation.deleted else mutation.value for mutation in mutations} == rows
 
 
-@given(st.binary(max_size=50))
-def test_escaped_bytes_are_one_printable_line(content: bytes) -> None:
-    text = escape_bytes(content)
-    assert text.isprintable()
-    assert len(text.splitlines()) <= 1
+_FIELDS = st.lists(
+    st.sampled_from([b"\\", b"t", b"\t", b"x85", b"\x85", b"\xc2", b"(deleted)"]) | st.binary(max_size=4)
+)
+
+
+@given(_FIELDS.map(b"".join), st.none() | _FIELDS.map(b"".join))
+def test_printed_line_shows_exactly_one_row(key: bytes, value: bytes | None) -> None:
+    def unescape(match: re.Match[bytes]) -> bytes:
+        char = match[0].decode("unicode_escape")
+        return char.encode("latin-1" if match[0].startswith(b"\\x") else "utf-8")
+
+    [line] = format_row(KeyValue(key, value or b"", 1, value is None)).splitlines()
+    fields = [
+        None if position and text == b"(deleted)" else re.sub(rb"\\(x..|u....|.)", unescape, text)
+        for position, text in enumerate(line.encode().split(b"\t"))
+    ]
+    assert fields == [key, value]
+    assert "Cc" not in set(map(unicodedata.category, line.replace("\t", "")))
+
+
+def test_text_in_any_script_is_printed_as_it_is() -> None:
+    text = "\u0645\u06cc\u200c\u0631\u0648\u0645\u200f 5\u00a0km \u6771\u3000\u4eac \U0001f469\u200d\U0001fae9"
+    assert format_row(KeyValue(text.encode(), "\u202e".encode(), 1)) == f"{text}\t\\u202e"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_numbers_keep_their_text_however_the_file_is_saved(tmp_path: Path, encoding: str, end: str) -> None:
+    values = {"1.1": "19.90", "1.10": "12345678901234567890.123", "-0": '{"é":[1e3,1.0,null]}'}
+    text = "".join(f'{{"key": {key}, "value": {value}}}{end}' for key, value in values.items())
+    (path := tmp_path / "rows.jsonl").write_bytes(2 * text.encode(encoding))
+    assert load(path).rows == {key.encode(): value.encode() for key, value in values.items()}
+
+
+def test_load_names_the_command_for_a_backup(tmp_path: Path) -> None:
+    (path := tmp_path / "monday").write_bytes(gzip.compress(b'{"key": "a", "value": "b"}'))
+    with pytest.raises(InputError, match="kvstore restore"):
+        load(path)
 
 
 def test_serve_splits_list_options_at_commas(run: Run, tmp_path: Path) -> None:
