@@ -49,8 +49,8 @@ def _compute_rank(row: Row) -> bytes:
 class MapFile:
     """One process's connection to the file of a map. All methods raise ``MapError``."""
 
-    def __init__(self, path: Path, cluster_name: str) -> None:
-        self.is_open = False
+    def __init__(self, path: Path, cluster_name: str, *, is_durable: bool = True) -> None:
+        self.is_open, self._is_durable = False, is_durable
         self._path, self._cluster_name = path, cluster_name
         self._connection: sqlite3.Connection
         self._status: os.stat_result
@@ -115,7 +115,7 @@ class MapFile:
         return True
 
     def _prepare(self) -> None:
-        self._connection.execute("PRAGMA synchronous = EXTRA")
+        self._connection.execute(f"PRAGMA synchronous = {'EXTRA' if self._is_durable else 'OFF'}")
         ((verdict,),) = self._connection.execute("PRAGMA integrity_check(1)")
         if verdict != "ok":
             raise self._describe_damage(verdict)

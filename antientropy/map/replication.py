@@ -113,9 +113,11 @@ class MapReplicator:
         path: Path | None,
         clock: Callable[[], float],
         on_change: Callable[[list[str]], None],
+        *,
+        is_durable: bool = True,
     ) -> None:
         self.loop: Final = asyncio.get_running_loop()
-        self._file = None if path is None else MapFile(path, gossiper.config.cluster_name)
+        self._file = None if path is None else MapFile(path, gossiper.config.cluster_name, is_durable=is_durable)
         self.table: Final = MapTable(
             self._file,
             has_joined=lambda: gossiper.has_joined,
