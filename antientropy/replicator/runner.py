@@ -146,6 +146,8 @@ class Runner:
     async def _hand_over_early(self) -> str:
         """Hand over before a drain or a leave, and return the reason if a running store has not taken over."""
         await asyncio.shield(self._start_handovers())
+        if self._handover_problem:  # Another drain, or the stop, tries again.
+            self._repairs.handovers.append(self._hand_over)
         return self._handover_problem
 
     async def _suspect_crash(self, stores: Stores) -> bool:

@@ -61,7 +61,7 @@ async def _run_handoffs(instance: Instance, *, force: bool) -> str:
 
 
 async def hand_over(instance: Instance, reason: str) -> str:
-    """Run step 2 unless that has been done, and return the reasons for which it has failed."""
+    """Run step 2 unless it has succeeded before, and return the reasons for which it has failed."""
     runner = instance.runner
     if not (instance.handovers and runner.has_joined and runner.running):
         return ""
@@ -69,17 +69,17 @@ async def hand_over(instance: Instance, reason: str) -> str:
     try:
         async with asyncio.timeout(_HANDOVER_SECONDS_MAX + runner.config.shutdown_grace_seconds):
             loop = instance.calls.get_handler_loop()
-            problems = [await run_on_loop(loop, handover()) for handover in instance.handovers]
+            problems = await asyncio.gather(*(run_on_loop(loop, handover()) for handover in instance.handovers))
     except TimeoutError:
         return "its handover did not finish, because the application's event loop is blocked"
     return "; ".join(filter(None, problems))
 
 
-async def depart(instance: Instance, timeout_seconds: float) -> LeaveReport:
-    """Run steps 2 and 3, and return the peers that have confirmed the leave within ``timeout_seconds``."""
+async def depart(instance: Instance, timeout_seconds: float) -> tuple[LeaveReport, str]:
+    """Run steps 2 and 3. Return the peers that have confirmed within ``timeout_seconds``, and the problem of step 2."""
     runner = instance.runner
     try:
-        await hand_over(instance, "leaving")
+        problem = await hand_over(instance, "leaving")
     except asyncio.CancelledError:  # Step 2 cannot be undone.
         with suppress(GossipError):
             runner.execute(LeaveRequested())
@@ -92,7 +92,7 @@ async def depart(instance: Instance, timeout_seconds: float) -> LeaveReport:
         runner.dispatch(ShutdownRequested())
     if runner.running:
         await runner.end_gossip()
-    return report
+    return report, problem
 
 
 async def _wait_for_peers(runner: ProtocolRunner, timeout_seconds: float) -> LeaveReport:

@@ -537,7 +537,8 @@ class AsyncGossiper(GossiperBase[Awaitable[object]]):
         arguments.check_flag("force", force)
         instance = self._supervisor.current
         await departure.hand_off(instance, timeout_seconds, force=force)
-        return await departure.depart(instance, timeout_seconds)
+        report, _ = await departure.depart(instance, timeout_seconds)  # The attachment has logged its problem.
+        return report
 
     @_in_protocol_loop
     async def reload_seeds(self) -> ReloadResult:

@@ -492,9 +492,12 @@ class LeaveResponse(_message.Message):
     INFORMED_PEERS_FIELD_NUMBER: _builtins.int
     UNINFORMED_PEERS_FIELD_NUMBER: _builtins.int
     HANDOFF_PROBLEM_FIELD_NUMBER: _builtins.int
+    RUNS_HANDOVERS_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
     handoff_problem: _builtins.str
     """The reason why the handoff of a forced leave has failed, or empty."""
+    runs_handovers: _builtins.bool
+    """As in DrainResponse."""
     @_builtins.property
     def informed_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The live peers that confirmed the departure, in sorted order."""
@@ -510,10 +513,11 @@ class LeaveResponse(_message.Message):
         informed_peers: _abc.Iterable[_builtins.str] | None = ...,
         uninformed_peers: _abc.Iterable[_builtins.str] | None = ...,
         handoff_problem: _builtins.str = ...,
+        runs_handovers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "handoff_problem", b"handoff_problem", "informed_peers", b"informed_peers", "uninformed_peers", b"uninformed_peers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "handoff_problem", b"handoff_problem", "informed_peers", b"informed_peers", "runs_handovers", b"runs_handovers", "uninformed_peers", b"uninformed_peers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -539,15 +543,19 @@ class DrainResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ENDPOINT_FIELD_NUMBER: _builtins.int
+    RUNS_HANDOVERS_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
+    runs_handovers: _builtins.bool
+    """False from a node of 0.4.0, whose Replicator has handed no rows over."""
     def __init__(
         self,
         *,
         endpoint: _builtins.str = ...,
+        runs_handovers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "runs_handovers", b"runs_handovers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

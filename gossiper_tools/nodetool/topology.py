@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from gossiper.version import __version__
 from gossiper_tools.nodetool.errors import (
     ExitStatus,
     InterruptedCommandError,
@@ -179,6 +178,8 @@ def _leave(node: NodeClient, handoff_timeout_seconds: float, *, force: bool) -> 
         raise InterruptedCommandError(f"interrupted; {continuation}") from None
     except UnreachableError as error:
         raise UnreachableError(f"{error.message}; {continuation}", is_unsent=error.is_unsent) from None
+    for warning in _warn_of_old_release(member, response):
+        click.echo(f"nodetool: warning: {warning}", err=True)
     if problem := to_single_line(response.handoff_problem):
         click.echo(f"nodetool: warning: keep this node's store, which may have the only copies: {problem}", err=True)
     return response
@@ -375,11 +376,16 @@ def _check_handover(node: NodeClient) -> tuple[Member | None, list[str]]:
     local = next((member for member in members if member.endpoint == view.local_endpoint), None)
     if local is None or not local.has_replicator:
         return local, []
-    if local.values.get("RELEASE_VERSION") == "0.4.0" != __version__:
-        return local, ["this node runs 0.4.0, whose Replicator hands no rows over after this command; rows may be lost"]
     if any(member.has_replicator and member.alive for member in members if member is not local):
         return local, []
     return local, ["no other store is running to take over from this node's Replicator; its rows may be lost"]
+
+
+def _warn_of_old_release(member: Member | None, response: Any) -> list[str]:
+    """Return a warning if the response to a drain or a leave shows that a ``Replicator`` has skipped its handover."""
+    if member is None or not member.has_replicator or response.runs_handovers:
+        return []
+    return ["this node runs 0.4.0, whose Replicator hands no rows over after this command; rows may be lost"]
 
 
 def _check_drain(node: NodeClient) -> list[str]:
@@ -414,12 +420,13 @@ def drain(options: Options, *, force: bool) -> None:
     exit status is 1, if a partition would lose its quorum at a replication factor of three or more.
 
     A member with a Replicator first hands its rows over, as in a stop. If a running store does not take them over, the
-    member is still drained, but the exit status is 1.
+    exit status is 1. The member then no longer serves, and another drain or a stop tries again.
     """
     with connect(options, must_be_unique=True) as node:
         warnings = [] if force else _check_drain(node)
         member, handover_warnings = _check_handover(node)
         response = node.execute("Drain", _HANDOVER_SECONDS if member is not None and member.has_replicator else 0.0)
+    handover_warnings += _warn_of_old_release(member, response)
     warnings += handover_warnings
     for warning in warnings:
         click.echo(f"nodetool: warning: {warning}", err=True)

@@ -5,13 +5,19 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from commands import run_nodetool
 from replicated_dicts import HOUR, SlowStore, Store, attach_all, fail, in_cluster, number_rows, start_settled
 
+from antientropy.repair.rpc.memory import ServicerHandler
+from antientropy.repair.rpc.transport import CallError
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError, Status
+from gossiper.admin import GossipAdmin
 from gossiper.testing import MemoryCluster
+from gossiper.v1 import admin_pb2
+from gossiper.v1.admin_pb2 import DrainRequest, DrainResponse, LeaveResponse
 
 ROWS = number_rows(20)
 
@@ -31,9 +37,48 @@ async def test_nodetool_hands_over_or_fails(
             other.merge = other.store_rows if does_merge_work else fail
             old.rows |= ROWS
             result = await run_nodetool(capsys, "-h", old.member.endpoint, command)
-            assert not old.member.info().gossip_active
+            assert old.member.info().gossip_active is (command == "drain" and not does_merge_work)
             assert (result.status, other.rows) == ((0, ROWS) if does_merge_work else (1, {})), result.err
             assert ("taken over" in result.err) is not does_merge_work
+            assert "0.4.0" not in result.err
+            if command == "drain":
+                other.merge = other.store_rows
+                result = await run_nodetool(capsys, "-h", old.member.endpoint, command)
+                assert (result.status, other.rows, old.member.info().gossip_active) == (0, ROWS, False)
+
+
+@pytest.mark.parametrize("fault", ["pause", "kill"])
+def test_drain_fails_if_the_only_other_store_falls_silent_and_the_stop_tries_again(fault: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, other = await start_settled(cluster, 2)
+        old.rows |= ROWS
+        if fault == "kill":
+            await cluster.kill(other.member)
+        else:
+            cluster.partition([old.member], [other.member])
+        with pytest.raises(CallError, match="taken over"):
+            await ServicerHandler(GossipAdmin(old.member)).unary("Drain", DrainRequest(), "")
+        if fault == "pause":
+            other.merge = fail  # Only the handover may bring the rows.
+            cluster.heal()
+            await cluster.converged()
+            other.merge = other.store_rows
+            await cluster.stop(old.member)
+            assert other.rows == ROWS
+
+
+@pytest.mark.parametrize("command", ["drain", "decommission"])
+async def test_nodetool_warns_if_the_node_knows_no_handover(
+    command: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    messages = SimpleNamespace(**vars(admin_pb2))
+    messages.DrainResponse = lambda **_: DrainResponse()  # The responses of 0.4.0 lack the flag.
+    messages.LeaveResponse = lambda **_: LeaveResponse()
+    monkeypatch.setattr("gossiper.member.admin.admin_pb2", messages)
+    (store := Store({}, HOUR)).attach(AsyncGossiper(GossipConfig.local()))
+    async with store.member:
+        assert "runs 0.4.0" in (await run_nodetool(capsys, "-h", store.member.endpoint, command)).err
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
