@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import zlib
 from collections.abc import Iterable
 from typing import Final
@@ -14,18 +13,13 @@ DEFAULT_PORTS: Final = range(16_384, 24_576)
 PORTS_PER_CLUSTER: Final = 64
 
 
-def is_under_pytest() -> bool:
-    """Return True in a run of pytest and in its subprocesses, which must share nothing with a development server."""
-    return "PYTEST_VERSION" in os.environ
-
-
-def choose_ports(cluster_name: str, user_id: int) -> range:
+def choose_ports(cluster_name: str, user_id: int, *, is_test: bool = False) -> range:
     """Return the loopback ports of a cluster. All versions must agree on the result.
 
     Adding ``user_id`` instead of hashing it keeps users with consecutive ids apart. Tests get other ports.
     """
     first_ports = DEFAULT_PORTS[::PORTS_PER_CLUSTER]
-    if is_under_pytest():
+    if is_test:
         user_id += len(first_ports) // 2
     first_port = first_ports[(zlib.crc32(cluster_name.encode()) + user_id) % len(first_ports)]
     return range(first_port, first_port + PORTS_PER_CLUSTER)

@@ -46,7 +46,7 @@ def test_argument_with_a_part_of_its_file_is_rejected(text: str, word: str) -> N
 @pytest.mark.parametrize(("content", "word"), [(b'"~no-such-user/rows"', "write ~/"), (b'"M\xfcller"', "UTF-8")])
 def test_path_in_a_settings_file_that_cannot_be_meant_is_rejected(tmp_path: Path, content: bytes, word: str) -> None:
     (path := tmp_path / "node.toml").write_bytes(b"data_dir = " + content)
-    with pytest.raises(SettingsError, match=f"data_dir: .*{word}"):
+    with pytest.raises(SettingsError, match=f"node.toml: .*{word}"):
         load_config(path, {})
 
 

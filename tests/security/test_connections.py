@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import dns.name
 import dns.rdata
 import grpc
 import grpc.aio
@@ -340,12 +341,10 @@ async def test_seed_from_dns_is_verified_by_its_name(
 
     async def resolve(_resolver: object, _name: object, kind: str, **_options: object) -> Any:
         records = {"A": ["127.0.0.1"], "AAAA": [], "SRV": [f"0 0 {port} pod-0.kvstore.svc."]}[kind]
-        return Answer(dns.rdata.from_text("IN", kind, record) for record in records)
+        return [dns.rdata.from_text("IN", kind, record) for record in records]
 
-    class Answer(list[Any]):
-        qname = "kvstore."
-
-    monkeypatch.setattr("gossiper.seeds.dns_records.Resolver", type("Resolver", (), {"resolve": resolve}))
+    resolver = type("Resolver", (), {"resolve": resolve, "search": [dns.name.root], "ndots": None})
+    monkeypatch.setattr("gossiper.seeds.dns_records.Resolver", resolver)
     settings = make_settings(world.issue(hosts=["localhost", name]))
     async with AsyncGossiper(make_config()) as first:
         port = first.endpoint.rpartition(":")[2]

@@ -22,7 +22,7 @@ from gossiper.errors import LocalStateError
 from gossiper.limits import JOB_RECORDS_MAX
 from peerkit.files import FileLock, make_private, read_file, replace_file
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.port_ranges import is_under_pytest
+from peerkit.settings import is_under_pytest
 from peerkit.user_directory import StateHomeError, open_user_directory
 
 logger = get_logger(__name__)

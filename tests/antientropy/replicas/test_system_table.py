@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections import UserDict
 from typing import Any
 
 import pytest
@@ -256,7 +257,9 @@ def test_large_value_moves_if_the_limit_is_raised(limit: dict[str, Any], is_move
     async def _(cluster: MemoryCluster) -> None:
         def attach(member: AsyncGossiper) -> None:
             rows = tables[len(services)]
-            store = ApplicationStore(rows.copy, rows.extend, drop=lambda _: rows.clear(), system_table={}, **limit)
+            store = ApplicationStore(
+                rows.copy, rows.extend, drop=lambda _: rows.clear(), system_table=UserDict(), **limit
+            )
             services.append(RepairService({"kv": store}, placement=lambda _: [ENDPOINTS["b"]], gossiper=member))
 
         for name in "ab":
