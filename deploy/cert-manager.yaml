@@ -37,9 +37,12 @@ spec:
   uris: [spiffe://kvstore/node/kvstore]
   dnsNames:  # kustomization.yaml replaces "default" with its namespace.
     - "*.kvstore.default.svc"  # The pods. A wildcard needs at least two labels after it, so *.kvstore is invalid.
-    - kvstore.default.svc  # The service, for clients in other namespaces.
+    - kvstore.default.svc  # The services, for callers in other namespaces.
     - kvstore.default.svc.cluster.local
-    - kvstore  # The service, for seeds and clients in this namespace.
+    - kvstore-clients.default.svc
+    - kvstore-clients.default.svc.cluster.local
+    - kvstore  # The services, for seeds and clients in this namespace.
+    - kvstore-clients
   ipAddresses: [127.0.0.1]  # For nodetool inside a pod.
   usages: [digital signature, server auth, client auth]
   duration: 2160h

@@ -14,6 +14,16 @@ spec:
     - {name: clients, port: 9042}
     - {name: web, port: 7300}
 ---
+apiVersion: v1
+kind: Service
+metadata:
+  name: kvstore-clients
+spec:
+  clusterIP: None  # The name resolves to the pods that are ready, so a client that leaves one can choose another.
+  selector: {app: kvstore}
+  ports:
+    - {name: clients, port: 9042}
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -29,5 +29,5 @@ replacements:  # Writes the namespace into the host names of the node certificat
         fieldPaths: [spec.dnsNames.0]
         options: {delimiter: ., index: 2}
       - select: {kind: Certificate, name: kvstore-node}
-        fieldPaths: [spec.dnsNames.1, spec.dnsNames.2]
+        fieldPaths: [spec.dnsNames.1, spec.dnsNames.2, spec.dnsNames.3, spec.dnsNames.4]
         options: {delimiter: ., index: 1}

@@ -32,7 +32,8 @@ pytestmark = pytest.mark.slow
 
 DEPLOY = ROOT / "deploy"
 MANIFESTS: dict[str, Any] = {
-    manifest["kind"]: manifest for manifest in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
+    manifest["kind"] + manifest["metadata"]["name"].removeprefix("kvstore"): manifest
+    for manifest in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
 }
 POD = MANIFESTS["StatefulSet"]["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
@@ -135,6 +136,15 @@ def test_nodes_in_kubernetes_find_each_other(monkeypatch: pytest.MonkeyPatch) ->
     paths = WebPage(Gossiper(GossipConfig(cluster_name="x", listen="127.0.0.1:0")))._routes
     probes = [CONTAINER[f"{name}Probe"]["httpGet"] for name in ("startup", "liveness", "readiness")]
     assert {probe["path"] for probe in probes} < set(paths)
+
+
+def test_clients_in_kubernetes_are_sent_to_pods_that_are_ready() -> None:
+    service = MANIFESTS["Service-clients"]
+    (port,) = service["spec"]["ports"]
+    assert not service["spec"].get("publishNotReadyAddresses")
+    assert {"name": "clients", "containerPort": port["port"]} in CONTAINER["ports"]
+    addresses = re.findall(r"[\w-]+:9042", (ROOT / "docs" / "kubernetes.md").read_text())
+    assert set(addresses) == {f"{service['metadata']['name']}:{port['port']}"}
 
 
 @pytest.mark.parametrize("kind", MANIFESTS)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import grpc.aio
+from raw_channels import open_bare_channel
 
-from peerkit.rpc.channels import open_channel
 from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.credentials import Tls
 from peerkit.tls.preflight import Pin
@@ -16,9 +16,9 @@ from peerkit.tls.secret import MEMBER_NAME
 def open_raw_channel(endpoint: str, tls: Tls | None, **options: int) -> grpc.aio.Channel:
     """Open a channel with the current credentials, which checks neither the server's role nor the deny list."""
     if tls is None:
-        return open_channel(endpoint, None, **options)
+        return open_bare_channel(endpoint, None, **options)
     server_name = endpoint.rpartition(":")[0] if tls.checks_identities else MEMBER_NAME
-    return open_channel(endpoint, Pin(tls.material, endpoint, server_name), **options)
+    return open_bare_channel(endpoint, Pin(tls.material, endpoint, server_name), **options)
 
 
 class Authority:

@@ -231,7 +231,9 @@ def start_pods(stateful_set: Any, directory: Path, stack: ExitStack) -> tuple[li
     pods = [Pod(stateful_set, index, directory) for index in range(stateful_set["spec"]["replicas"])]
     domain = f"{stateful_set['spec']['serviceName']}.{NAMESPACE}.svc.cluster.local."
     addresses = {f"{pod.name}.{domain}": [pod.address] for pod in pods}
-    start_name_server({**addresses, domain: [pod.address for pod in pods]}, directory)
+    for name in (name for kind, name in MANIFESTS if kind == "Service"):
+        addresses[f"{name}.{NAMESPACE}.svc.cluster.local."] = [pod.address for pod in pods]
+    start_name_server(addresses, directory)
     processes = [pod.start(stack) for pod in pods]
     wait_until(lambda: all(pod.passes_probe(name) for pod in pods for name in ("startup", "liveness", "readiness")))
     wait_until(lambda: pods[0].run_nodetool("status").count("\nUN ") == len(pods))
@@ -257,7 +259,7 @@ def check_pods_with_secret(directory: Path, stack: ExitStack) -> None:
 
     assert pods[0].run("kvstore", "put", "city", "Rome", KVSTORE_NODE=f"{pods[0].address}:9042").returncode == 0
     assert "Rome" in pods[1].run("kvstore", "get", "city", KVSTORE_NODE=f"{pods[1].address}:9042").stdout
-    assert can_write("kvstore:9042", secret_file=secret_file)
+    assert can_write("kvstore-clients:9042", secret_file=secret_file)
     assert not can_write("kvstore:9042", secret=generate_secret())
     assert not can_write("kvstore:9042", plaintext=True)
 
@@ -269,8 +271,9 @@ def check_pods_with_certificates(directory: Path, stack: ExitStack) -> None:
     stateful_set = MANIFESTS["StatefulSet", "kvstore"]
     pods, processes = start_pods(stateful_set, directory, stack)
     client_directory = directory / "kvstore-client"
-    for name in ("kvstore", f"kvstore.{NAMESPACE}.svc", f"kvstore.{NAMESPACE}.svc.cluster.local"):
-        assert can_write(f"{name}:9042", tls=client_directory)
+    for service in ("kvstore", "kvstore-clients"):
+        for name in (service, f"{service}.{NAMESPACE}.svc", f"{service}.{NAMESPACE}.svc.cluster.local"):
+            assert can_write(f"{name}:9042", tls=client_directory)
 
     # cert-manager renews the shared certificate with a new key, the old one is denied, and one pod is recreated.
     renewed = issue_secret("kvstore-node", secrets, directory)

@@ -6,13 +6,19 @@ import grpc
 import grpc.aio
 
 from peerkit.rpc.channels import CHANNEL_OPTIONS, merge_options, open_channel
+from peerkit.rpc.routes import Route
 from peerkit.tls.credentials import load_user_tls
 from peerkit.tls.preflight import Pin
 
 
+def open_bare_channel(endpoint: str, pin: Pin | None = None, **options: int) -> grpc.aio.Channel:
+    """Open a channel to an IP endpoint, without a pre-flight."""
+    return open_channel(Route(endpoint, [endpoint], pin), **options)
+
+
 def open_member_channel(endpoint: str) -> grpc.aio.Channel:
     """Open a channel that a node with the default credentials admits."""
-    return open_channel(endpoint, Pin(load_user_tls().material, endpoint))
+    return open_bare_channel(endpoint, Pin(load_user_tls().material, endpoint))
 
 
 def open_blocking_member_channel(endpoint: str) -> grpc.Channel:

@@ -16,6 +16,7 @@ import grpc.aio
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from raw_channels import open_bare_channel
 
 from antientropy.repair.rpc.transport import CallError, GrpcPeerTransport
 from antientropy.v1 import repair_pb2
@@ -28,7 +29,7 @@ from gossiper_tools.kvstore.errors import KvStoreError
 from gossiper_tools.nodetool.connection import NodeClient
 from gossiper_tools.nodetool.errors import NodetoolError
 from peerkit.rpc.admission import require_tls
-from peerkit.rpc.channels import Channels, new_server, open_channel
+from peerkit.rpc.channels import Channels, new_server
 from peerkit.tls.ca import create_ca
 from peerkit.tls.credentials import Tls
 from peerkit.tls.preflight import Pin
@@ -203,7 +204,7 @@ async def ping_as(directory: Path | None, endpoint: str, method: str = "/a/Ping"
         server_name = MEMBER_NAME if (directory / "secret").exists() else endpoint.rpartition(":")[0]
         pin = Pin(KeyMaterial(key, chain, ca_bundle), endpoint, server_name)
     is_socket = endpoint.startswith("unix:")
-    async with grpc.aio.insecure_channel(endpoint) if is_socket else open_channel(endpoint, pin) as channel:
+    async with grpc.aio.insecure_channel(endpoint) if is_socket else open_bare_channel(endpoint, pin) as channel:
         send: Any = channel.unary_unary(method)
         call = send(b"", timeout=DEADLINE_SECONDS)
         return f"{(await call.code()).name}: {await call.details()}"

@@ -78,6 +78,8 @@ def _encode_values(description: str, values: Sequence[object]) -> list[bytes]:
 
 
 def _check_size(description: str, encoded: Sequence[bytes]) -> None:
+    if len(encoded) > limits.CALL_ARGUMENTS_MAX:
+        raise ValueError(f"a call may have at most {limits.CALL_ARGUMENTS_MAX:,} arguments, got {len(encoded):,}")
     if (size := sum(len(data) - TAG_BYTES for data in encoded)) > limits.CALL_BYTES_MAX:
         raise ValueError(f"{description} must have at most {limits.CALL_BYTES_MAX:,} bytes, got {size:,}")
 

@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 import pytest
 from certificates import Authority, open_raw_channel
+from raw_channels import open_bare_channel
 
 from gossiper import AsyncGossiper, ConfigError, GossipConfig, JoinError, LocalStateError
 from gossiper.core.model.messages import (
@@ -27,7 +28,7 @@ from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
 from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec
-from peerkit.rpc.channels import CHANNEL_OPTIONS, merge_options, open_channel
+from peerkit.rpc.channels import CHANNEL_OPTIONS, merge_options
 from peerkit.tls.ca import create_ca
 from peerkit.tls.certificates import CertificateTls
 
@@ -80,7 +81,7 @@ def make_credentials(directory: Path, trusted: Path | None = None) -> grpc.Chann
 
 def connect(target: str, credentials: grpc.ChannelCredentials | None) -> grpc.aio.Channel:
     if credentials is None:
-        return open_channel(target)
+        return open_bare_channel(target)
     return grpc.aio.secure_channel(target, credentials, merge_options(CHANNEL_OPTIONS))
 
 

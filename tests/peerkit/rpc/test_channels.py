@@ -17,6 +17,7 @@ from namespaces import require_loopback_network
 
 from peerkit.rpc import blocking_channel
 from peerkit.rpc.channels import Channels, ListenError, PortInUseError, listen, new_server
+from peerkit.rpc.routes import Route
 
 Listen = Callable[[str], Awaitable[str]]
 
@@ -168,10 +169,9 @@ async def test_unused_channel_is_closed_but_never_during_a_call(cause: str, monk
 
 def test_threads_that_make_their_first_calls_together_share_one_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Closing the channel would not end the calls on a second connection."""
-    pin = Mock(address="127.0.0.1:1", make_credentials=lambda: (None, []))
-    monkeypatch.setattr(blocking_channel, "verify_server", AsyncMock(return_value=pin))
-    monkeypatch.setattr(grpc, "secure_channel", connect := Mock())
-    call: Any = blocking_channel.open_blocking_channel(pin.address, Mock(), []).unary_unary("/service/Method")
-    with interleave(blocking_channel, "verify_server", lambda: call(b"", timeout=60)):
+    monkeypatch.setattr(blocking_channel, "find_route", AsyncMock(return_value=Route("node:1", ["127.0.0.1:1"])))
+    monkeypatch.setattr(grpc, "insecure_channel", connect := Mock())
+    call: Any = blocking_channel.open_blocking_channel("node:1", None, []).unary_unary("/service/Method")
+    with interleave(blocking_channel, "find_route", lambda: call(b"", timeout=60)):
         call(b"", timeout=60)
     assert connect.call_count == 1

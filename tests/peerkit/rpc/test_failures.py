@@ -123,20 +123,19 @@ async def test_closed_port_is_refused_for_grpc_and_for_a_preflight() -> None:
 
 
 @pytest.mark.slow
-def test_unknown_host_is_unresolved_for_grpc_and_for_a_preflight() -> None:
+def test_unknown_host_is_unresolved_for_both_kinds_of_channel() -> None:
     script = """
 import asyncio, grpc, pytest
-from peerkit.rpc.failures import Cause, Failure, classify_failure, format_connect_failure
-from peerkit.tls.credentials import load_user_tls
-from peerkit.tls.preflight import PreflightError, verify_server
+from peerkit.rpc.blocking_channel import open_blocking_channel
+from peerkit.rpc.channels import Channels
+from peerkit.rpc.failures import Cause, Failure, classify_failure
 
-with grpc.insecure_channel("missing.invalid:1", [("grpc.enable_http_proxy", 0)]) as channel:
-    with pytest.raises(grpc.RpcError) as call:
-        channel.unary_unary("/a/B")(b"", timeout=30)
-with pytest.raises(PreflightError) as preflight:
-    asyncio.run(verify_server(load_user_tls(), "missing.invalid:1", 30))
-for details in call.value.details(), format_connect_failure(preflight.value):
-    assert classify_failure(call.value.code(), details) == Failure(Cause.UNRESOLVED, is_unsent=True), details
+with pytest.raises(grpc.RpcError) as blocking:
+    open_blocking_channel("missing.invalid:1", None, []).unary_unary("/a/B")(b"", timeout=30)
+with pytest.raises(grpc.RpcError) as pooled:
+    asyncio.run(Channels(None).call("missing.invalid:1", print, 30))
+for error in blocking.value, pooled.value:
+    assert classify_failure(error.code(), error.details()) == Failure(Cause.UNRESOLVED, is_unsent=True), error
 """
     subprocess.run([*require_isolation(), sys.executable, "-c", script], timeout=90, check=True)
 

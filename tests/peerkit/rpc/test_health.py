@@ -10,10 +10,11 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
+from raw_channels import open_bare_channel
 
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.v1 import admin_pb2
-from peerkit.rpc.channels import listen, new_server, open_channel, stop_server
+from peerkit.rpc.channels import listen, new_server, stop_server
 from peerkit.rpc.health import add_health_and_reflection
 
 TIMEOUT_SECONDS = 20
@@ -27,7 +28,7 @@ async def test_health_status_follows_member_readiness() -> None:
     add_health_and_reflection(server, member.not_ready_reason, SERVICE)
     address = await listen(server, "127.0.0.1:0", None)
     await server.start()
-    async with open_channel(address) as channel:
+    async with open_bare_channel(address) as channel:
         stub: Any = health_pb2_grpc.HealthStub(channel)
 
         async def check_status(service: str = "") -> str:

@@ -1,0 +1,64 @@
+"""Resolves the host name of an endpoint as the system does.
+
+gRPC has a DNS client of its own, which knows neither mDNS nor any other module of ``nsswitch.conf``. Choosing another
+would affect the application's channels too, so gRPC is given only IP addresses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import socket
+import threading
+from concurrent.futures import Future
+from typing import Any
+
+
+def is_ip_endpoint(endpoint: str) -> bool:
+    """Return True if ``endpoint`` is an IP address with a port."""
+    try:
+        ipaddress.ip_address(split_endpoint(endpoint)[0])
+    except ValueError:
+        return False
+    return True
+
+
+def split_endpoint(endpoint: str) -> tuple[str, int]:
+    """Return the host without brackets, and the port. Raise ``ValueError`` if there is no valid port."""
+    host, _, port_text = endpoint.rpartition(":")
+    if not port_text.isdecimal() or int(port_text) > 65_535:
+        raise ValueError("the address must have the form host:port")
+    return host.strip("[]"), int(port_text)
+
+
+def join_endpoint(address: str, port: int) -> str:
+    """Return the endpoint of an IP address and a port."""
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+
+async def resolve_endpoint(endpoint: str) -> list[str]:
+    """Return the IP addresses of the host in ``endpoint``, in the system's order of preference.
+
+    Raises:
+        ValueError: If the endpoint is invalid, or its host cannot be resolved.
+    """
+    host, _ = split_endpoint(endpoint)
+    if is_ip_endpoint(endpoint):
+        return [str(ipaddress.ip_address(host))]
+    result: Future[list[Any]] = Future()
+    result.set_running_or_notify_cancel()
+
+    def look_up() -> None:
+        try:
+            result.set_result(socket.getaddrinfo(host, None, socket.AF_UNSPEC, socket.SOCK_STREAM))
+        except (OSError, ValueError) as error:
+            result.set_exception(ValueError(f"DNS resolution failed for {host}: {error}"))
+
+    # In the loop's executor, the lookups at a silent name server would block other work, a stop and the exit.
+    threading.Thread(target=look_up, name="gossiper lookup", daemon=True).start()
+    return list(dict.fromkeys(_format_address(*address) for *_, address in await asyncio.wrap_future(result)))
+
+
+def _format_address(ip: str, _port: int, _flow: int = 0, interface: int = 0) -> str:
+    """Return an IP address with its interface, without which a link-local address of mDNS cannot be reached."""
+    return f"{ip}%{interface}" if interface else ip
