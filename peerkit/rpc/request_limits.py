@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sized
 from functools import cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf.message import Message
 
@@ -46,8 +46,8 @@ def get_request_bytes_max(method: str) -> int | None:
 
 def estimate_list_bytes(message: Message, bytes_max: int = PARSED_BYTES_MAX) -> int:
     """Return the memory that the lists in ``message`` take beyond their encoding. Stop counting at ``bytes_max``."""
-    total = 0
-    for field in _find_fields_with_lists(type(message)):
+    total, message_type = 0, cast("Any", type(message))
+    for field in _find_fields_with_lists(message_type):
         value = getattr(message, field.name)
         if field.is_list:
             total += len(value) * _ELEMENT_BYTES
@@ -73,7 +73,7 @@ def _find_fields_with_lists(message_type: Any) -> list[_Field]:
         value = getattr(empty, name)
         is_list = isinstance(value, Sized) and not isinstance(value, str | bytes)
         part = value.add() if hasattr(value, "add") else value
-        has_nested_lists = isinstance(part, Message) and bool(_find_fields_with_lists(type(part)))
+        has_nested_lists = isinstance(part, Message) and bool(_find_fields_with_lists(cast("Any", type(part))))
         if is_list or has_nested_lists:
             fields.append(_Field(name, is_list, has_nested_lists))
     return fields
