@@ -40,8 +40,8 @@ class RepairConfig(SecuritySettings):
         bytes_per_second: The limit on repair traffic sent and received, or None for no limit. The default is half of a
             1 Gbit/s link. If it is too low, a node that was down for an hour takes days to catch up. The limit can be
             changed while the service is running.
-        data_dir: The directory for the repair history. If None, the history is kept in memory only, and a restart loses
-            the times at which ranges were repaired.
+        data_dir: The directory for the repair history and an operator's pause. If None, a restart loses the times at
+            which ranges were repaired, and the pause is kept in the data directory of the gossiper, if there is one.
         version_at: A function that maps a time in seconds since the epoch to the lowest version written at that time.
             If None, versions are not timestamps, so in-flight writes cannot be recognized and tombstones are never
             purged.

@@ -43,6 +43,7 @@ TEXTS: Final = MappingProxyType(
         "antientropy_scrub_failures_total{keyspace}": "Partitions that the scrub found damaged or could not read. "
         "Should stay at 0.",
         "antientropy_scheduled_repairs_total{outcome}": "Finished scheduled repairs, by outcome.",
+        "antientropy_repairs_paused": "1 while an operator has paused the automatic repairs, otherwise 0.",
         "antientropy_ranges{keyspace}": "Ranges that this node repairs on a schedule.",
         "antientropy_ranges_stalled{keyspace}": "Scheduled ranges that have gone unrepaired for longer than the repair "
         "period allows.",

@@ -22,7 +22,15 @@ from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import RepairRequestError
 from antientropy.repair.membership import get_aliases, select_ranges
-from antientropy.repair.models import RangeSummary, RepairOptions, RepairState, RepairUpdate, ReplicaDescription
+from antientropy.repair.models import (
+    RangeSummary,
+    RepairOptions,
+    RepairState,
+    RepairUpdate,
+    ReplicaDescription,
+    ScheduledRange,
+    ScheduleStatus,
+)
 from antientropy.replicas.scanned import ScannedReplica
 from antientropy.replicator.calls import is_receiving
 from antientropy.replicator.core.repair_status import RepairStatus
@@ -59,6 +67,7 @@ class StoreRepairs:
         self._gossiper = gossiper
         self.service: Final = RepairService({}, GossipMembership(gossiper), gossiper=gossiper)
         self.service.admin.delegate = self
+        self.service.admin.describe_schedule = self._describe_schedule
         self.statuses: Final[dict[str, SharedStatus]] = {}
         self.handovers: Final[list[Callable[[], Awaitable[None]]]] = []
         self.handover: Awaitable[object]
@@ -85,10 +94,29 @@ class StoreRepairs:
             repaired_at=completion.started_at / 1000 or None,
             purged_version=0,
             differences_last=completion.differences,
-            due_at=None if due_seconds is None else self.service.clock() + due_seconds,
+            due_at=None if due_seconds is None or self.service.pause.is_paused else self.service.clock() + due_seconds,
             incomplete=failed_at > completion.started_at or has_lost_coordinator,
         )
         return [summary]
+
+    def _describe_schedule(self) -> ScheduleStatus:
+        """Return one range for each keyspace with automatic repairs, and the shortest of their intervals."""
+        ranges, intervals = [], []
+        for keyspace, shared in self.statuses.items():
+            if shared.interval_seconds is not None:
+                intervals.append(shared.interval_seconds)
+                repaired_at = shared.status.completion.started_at / 1000 or None
+                due_at = self.service.clock() + (shared.measure_seconds_until_due() or 0.0)
+                failures = shared.status.attempt.failure_count if shared.is_failing else 0
+                ranges.append(ScheduledRange(keyspace, TokenRange.full(), repaired_at, due_at, failures=failures))
+        return ScheduleStatus(
+            paused=self.service.pause.is_paused,
+            period_seconds=min(intervals, default=0.0),
+            windows=(),
+            in_window=True,
+            ranges=tuple(sorted(ranges, key=lambda entry: entry.due_at)),
+            stopped=not ranges,
+        )
 
     def _get_status(self, keyspace: str) -> SharedStatus:
         self.service.node.get_replica(keyspace)

@@ -106,7 +106,7 @@ class Runner:
     async def _start_repairs(self) -> None:
         await self._filler.closed.wait()
         repair = partial(self._repairs.repair, self._keyspace)
-        await RepairTriggers(self._member, self._keyspace, self._shared, repair).run()
+        await RepairTriggers(self._member, self._keyspace, self._shared, repair, self._repairs.service.pause).run()
 
     async def _log_errors(self, work: Callable[[], Awaitable[None]]) -> None:
         try:

@@ -5,7 +5,7 @@ A repair service with ``gossiper`` or ``listen`` registers it on that port.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import filterfalse
@@ -32,6 +32,7 @@ from antientropy.repair.models import (
     RepairState,
     RepairUpdate,
     ReplicaDescription,
+    ScheduleStatus,
 )
 from antientropy.repair.rpc.reports import ENUM_NUMBERS, encode_report
 from antientropy.repair.rpc.transport import CallError
@@ -126,6 +127,8 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         if not (scheduler is None or hasattr(scheduler, "annotate")):
             raise TypeError(f"scheduler must be a RepairScheduler or None, got {type(scheduler).__name__}")
         self.delegate: Delegate = service
+        self.describe_schedule: Callable[[], ScheduleStatus] | None = None
+        """The source of the schedule on a node whose automatic repairs have no ``RepairScheduler``."""
         self._given_scheduler = scheduler
         self._clock = service.clock
 
@@ -359,7 +362,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         request: pb.GetScheduleRequest,  # noqa: ARG002 - the message has no fields
         context: Context,
     ) -> pb.GetScheduleResponse:
-        """Return the repair schedule. The call fails with UNIMPLEMENTED if the node has no scheduler.
+        """Return the repair schedule. The call fails with UNIMPLEMENTED if the node has none.
 
         Args:
             request: An empty message.
@@ -368,14 +371,13 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         Returns:
             The current status of the schedule.
         """
-        scheduler = await self._require_scheduler(context)
-        await scheduler.refresh()
-        return pb.GetScheduleResponse(schedule=encode_report(pb.Schedule(now=self._clock()), scheduler.status()))
+        describe = await self._require_schedule(context)
+        return pb.GetScheduleResponse(schedule=await self._encode_schedule(describe))
 
     async def PauseSchedule(  # noqa: N802 - the name is defined by the gRPC service
         self, request: pb.PauseScheduleRequest, context: Context
     ) -> pb.PauseScheduleResponse:
-        """Pause or resume scheduled repairs. The call fails with UNIMPLEMENTED if the node has no scheduler.
+        """Pause or resume all automatic repairs. The call fails with UNIMPLEMENTED if the node has no schedule.
 
         Args:
             request: Whether to pause or to resume.
@@ -384,18 +386,23 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         Returns:
             The status of the schedule after the change.
         """
-        scheduler = await self._require_scheduler(context)
-        if request.paused:
-            scheduler.pause()
-        else:
-            scheduler.resume()
-        await scheduler.refresh()
-        return pb.PauseScheduleResponse(schedule=encode_report(pb.Schedule(now=self._clock()), scheduler.status()))
+        describe = await self._require_schedule(context)
+        async with _abort_on_error(context):
+            await self._service.pause.set_paused(is_paused=request.paused)
+        if not request.paused and self._scheduler is not None:
+            self._scheduler.resume()
+        return pb.PauseScheduleResponse(schedule=await self._encode_schedule(describe))
 
-    async def _require_scheduler(self, context: Context) -> RepairScheduler:
-        if self._scheduler is None:
+    async def _require_schedule(self, context: Context) -> Callable[[], ScheduleStatus]:
+        describe = self.describe_schedule if self._scheduler is None else self._scheduler.status
+        if describe is None:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this node has no repair schedule")
-        return self._scheduler
+        return describe
+
+    async def _encode_schedule(self, describe: Callable[[], ScheduleStatus]) -> pb.Schedule:
+        if self._scheduler is not None:
+            await self._scheduler.refresh()
+        return encode_report(pb.Schedule(now=self._clock(), pause=self._service.pause.describe()), describe())
 
     def _resolve_keyspace(self, keyspace: str) -> str:
         """Return the requested keyspace, or the only keyspace if the request does not name one."""

@@ -51,9 +51,11 @@ from antientropy.service.admin import RepairAdmin
 from antientropy.service.checks import check_local_port, check_stores, find_contradictions, services_by_gossiper
 from antientropy.service.departure import Departure
 from antientropy.service.nodes import PLACEMENT_KEY, GossipNodes, UnmonitoredNodes
+from antientropy.service.pause import INITIAL_PAUSE, RepairPause
 from antientropy.stores.base import RowStore
 from antientropy.v1.admin_pb2 import RepairPart
 from gossiper import AsyncGossiper, Gossiper, LifecycleError
+from peerkit.metrics import Sample
 from peerkit.rpc import channels
 from peerkit.rpc.admission import require_ready, require_tls
 from peerkit.text import find_typing_error
@@ -162,6 +164,8 @@ class RepairService:
         self._member_clock: Callable[[], float] = time.time
         self.clock: Final = clock or (lambda: self._member_clock())  # noqa: PLW0108 - each start replaces it
         self.metrics: Final = RepairMetrics()
+        self.pause: Final = RepairPause(config.data_dir, self.clock)
+        self.metrics.add_source(lambda: [Sample("antientropy_repairs_paused", int(self.pause.is_paused))])
         self.admin: Final = RepairAdmin(self)
         self.scheduler: Any = None
         """The ``RepairScheduler`` that was last created for this service, through which nodetool finds it."""
@@ -175,6 +179,8 @@ class RepairService:
         # Each start of a gossiper replaces the transport. Its credentials must not be loaded before then.
         self._create_node(transport if gossiper is None else GrpcPeerTransport())
         if gossiper is not None:
+            gossiper.add_metadata(INITIAL_PAUSE)
+            gossiper.attach(self.pause.follow)
             gossiper.attach(self._run_with_member)
             gossiper.add_service(self._join_server)
             services_by_gossiper[id(gossiper)] = self
@@ -276,6 +282,7 @@ class RepairService:
         if self._gossiper is not None and not self._is_started:
             raise ServiceStoppedError("this service is started by its gossiper; start the gossiper instead")
         try:
+            await self.pause.load()
             if self._listen is not None and self._server is None:
                 self._server = channels.new_server(calls_max=_CALLS_MAX, tls=self.credentials)
                 await channels.listen(self._server, self._listen, self.credentials)

@@ -102,8 +102,8 @@ class RepairScheduler:
 
     @property
     def is_active(self) -> bool:
-        """True if the scheduler is running and has not been paused."""
-        return self.is_running and not self._is_paused
+        """True if the scheduler is running and neither :meth:`pause` nor an operator has paused it."""
+        return self.is_running and not (self._is_paused or self._service.pause.is_paused)
 
     async def start(self) -> None:
         """Start scheduling repairs. This does nothing if the scheduler is already running or is disabled."""
@@ -124,12 +124,15 @@ class RepairScheduler:
             self._service.node.scheduled_rings.clear()
 
     def pause(self) -> None:
-        """Suspend scheduling until :meth:`resume` is called or the node restarts. A running repair continues."""
+        """Suspend this scheduler until :meth:`resume` is called or the node restarts. A running repair continues.
+
+        To pause the whole cluster, use ``nodetool repair_admin schedule pause``.
+        """
         self._is_paused = True
         self._service.node.scheduled_rings.clear()
 
     def resume(self) -> None:
-        """Resume after :meth:`pause`, and start any repairs that are due."""
+        """Resume after :meth:`pause`, and start any repairs that are due unless an operator has paused them."""
         self._is_paused = False
         self._wakeup_event.set()
 
@@ -167,7 +170,7 @@ class RepairScheduler:
             for schedule, state in self._list_ranges()
         ]
         return ScheduleStatus(
-            paused=self._is_paused,
+            paused=self._is_paused or self._service.pause.is_paused,
             period_seconds=self._settings.period_seconds,
             windows=self._settings.windows,
             in_window=RepairSchedule(self._settings, now).is_in_window(now, utc_offset_seconds),
@@ -229,7 +232,7 @@ class RepairScheduler:
         """Start the repair of a keyspace if one is due."""
         await self._update(keyspace)
         schedule, now = self._schedules[keyspace], self._clock()
-        if self._is_paused or not schedule.is_in_window(now, utc_offset := _get_local_utc_offset(now)):
+        if not self.is_active or not schedule.is_in_window(now, utc_offset := _get_local_utc_offset(now)):
             return
         if due_ranges := schedule.get_due_ranges(now, utc_offset):
             if self._membership.allows_stray_rows:  # The scans cost the same, and all ranges then stay due together.
@@ -259,7 +262,8 @@ class RepairScheduler:
             return ()
         # A node that has left, and still has the old ring, must not keep the others from repairing the new one.
         ring_hash = hash_replicas([str([part.replicas for part in ring])])
-        if self.is_active:
+        # The choice outlasts a pause of the whole cluster, or several nodes would start a repair after it.
+        if self.is_active or (self._service.pause.is_shared and self.is_running and not self._is_paused):
             node.scheduled_rings[keyspace] = ring_hash
         request = RecallRequest(keyspace=keyspace, omits_ranges=True, cluster=node.cluster)
         for endpoint in filter(self._membership.is_alive, sorted(other for other in nodes if other < local_endpoint)):

@@ -166,7 +166,7 @@ class RepairAdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PauseSchedule(self, request, context):
-        """Pauses or resumes scheduled repairs. A restart of the node also ends a pause.
+        """Pauses or resumes the automatic repairs of the cluster, or only those of this node if it has no gossiper.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

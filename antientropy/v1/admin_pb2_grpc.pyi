@@ -58,7 +58,7 @@ class RepairAdminServiceStub:
     GetSchedule: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetScheduleRequest, _admin_pb2.GetScheduleResponse]
     """Returns the repair schedule of this node."""
     PauseSchedule: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PauseScheduleRequest, _admin_pb2.PauseScheduleResponse]
-    """Pauses or resumes scheduled repairs. A restart of the node also ends a pause."""
+    """Pauses or resumes the automatic repairs of the cluster, or only those of this node if it has no gossiper."""
 
 @_typing.type_check_only
 class RepairAdminServiceAsyncStub(RepairAdminServiceStub):
@@ -86,7 +86,7 @@ class RepairAdminServiceAsyncStub(RepairAdminServiceStub):
     GetSchedule: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetScheduleRequest, _admin_pb2.GetScheduleResponse]  # type: ignore[assignment]
     """Returns the repair schedule of this node."""
     PauseSchedule: _aio.UnaryUnaryMultiCallable[_admin_pb2.PauseScheduleRequest, _admin_pb2.PauseScheduleResponse]  # type: ignore[assignment]
-    """Pauses or resumes scheduled repairs. A restart of the node also ends a pause."""
+    """Pauses or resumes the automatic repairs of the cluster, or only those of this node if it has no gossiper."""
 
 class RepairAdminServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -177,7 +177,7 @@ class RepairAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.PauseScheduleRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.PauseScheduleResponse, _abc.Awaitable[_admin_pb2.PauseScheduleResponse]]:
-        """Pauses or resumes scheduled repairs. A restart of the node also ends a pause."""
+        """Pauses or resumes the automatic repairs of the cluster, or only those of this node if it has no gossiper."""
 
 def add_RepairAdminServiceServicer_to_server(servicer: RepairAdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
@@ -27,6 +28,9 @@ _ROSTER_DIGEST_KEY: Final = "kvstore.roster"
 _REPLICA_KEY_PREFIX: Final = "REPLICA_"
 #: The prefix of the gossip keys that show whether such a store is filled. Both keys of a keyspace have the same suffix.
 _MARK_KEY_PREFIX: Final = "FILLED_"
+#: The gossip key of the latest pause or resume that a member knows. A value is its time, and 1 for a pause.
+_PAUSE_KEY: Final = "antientropy.pause"
+_PAUSE_PATTERN: Final = re.compile(r"([0-9]{1,18}),([01])")
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +139,13 @@ class Member:
             return None
         reason = self.values.get("HEALTH", "").partition(",")[2]
         return reason or ("its status is BOOT" if self.status == "BOOT" else None)
+
+
+def is_repair_paused(members: Sequence[Member]) -> bool:
+    """Return True if the latest command that any of ``members`` knows is a pause of the automatic repairs."""
+    matches = (_PAUSE_PATTERN.fullmatch(member.values.get(_PAUSE_KEY, "")) for member in members)
+    _, is_paused = max(((int(match[1]), match[2] == "1") for match in matches if match), default=(0, False))
+    return is_paused
 
 
 def list_members(view: GetClusterViewResponse, ring: DescribeRingResponse | None = None) -> list[Member]:

@@ -12,6 +12,7 @@ from gossiper_tools.nodetool.cassandra import NodetoolGroup
 from gossiper_tools.nodetool.options import Options, connect, implied_flag, node_command, node_options
 from gossiper_tools.nodetool.render import message_to_dict
 from gossiper_tools.nodetool.repair_report import (
+    format_pause,
     format_range_summaries,
     format_repairs,
     format_schedule,
@@ -182,9 +183,11 @@ def throttle(options: Options, *, bytes_per_second: float | None) -> None:
 @click.argument("action", type=click.Choice(["status", "pause", "resume"]), default="status")
 @click.option("-v", "--verbose", "show_all", is_flag=True, help="Show all ranges instead of a selection.")
 def schedule(options: Options, *, action: str, show_all: bool) -> None:
-    """Show, pause or resume the node's automatic repairs.
+    """Show, pause or resume automatic repairs.
 
-    Pausing prevents new repairs from starting. Repairs in progress continue.
+    The schedule is that of this node. A pause applies to the whole cluster, and lasts until a resume, also through
+    restarts. The output names any exception. Repairs in progress and manual repairs continue, and new nodes and stores
+    are still filled.
     """
     with connect(options, keyspace="", must_be_unique=action in {"pause", "resume"}) as node:
         if action == "status":
@@ -193,7 +196,10 @@ def schedule(options: Options, *, action: str, show_all: bool) -> None:
             current_schedule = node.call_repair(
                 "PauseSchedule", service="showing or pausing a schedule", paused=action == "pause"
             ).schedule
-    options.show(schedule_to_json(current_schedule), format_schedule(current_schedule, show_all=show_all))
+    text = format_schedule(current_schedule, show_all=show_all)
+    if action != "status" or current_schedule.pause.is_paused:
+        text += "\n\n" + format_pause(current_schedule)
+    options.show(schedule_to_json(current_schedule), text)
 
 
 @node_command("nodetool getstreamthroughput")

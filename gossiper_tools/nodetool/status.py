@@ -11,7 +11,13 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from gossiper_tools.nodetool.errors import NodetoolError, UnreachableError
-from gossiper_tools.nodetool.members import Member, compute_ownership, list_filling_stores, list_members
+from gossiper_tools.nodetool.members import (
+    Member,
+    compute_ownership,
+    is_repair_paused,
+    list_filling_stores,
+    list_members,
+)
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
     format_bytes,
@@ -149,6 +155,8 @@ def _build_notes(view: StatusView) -> list[str]:
         f"the store {escape_unprintable(store)} of the keyspace {escape_unprintable(keyspace)} is still filling"
         for keyspace, store in list_filling_stores(view.members)
     ]
+    if is_repair_paused(view.members):
+        notes.append("automatic repairs are paused; to continue them, run 'nodetool repair_admin schedule resume'")
     if any(member.endpoint not in view.ownership for member in view.members):
         subject = "the ownership of the other nodes" if view.ownership else "ownership"
         notes.append(f"{subject} is unknown: {view.ownership_unknown_reason}")
@@ -190,6 +198,7 @@ def status_to_json(view: StatusView) -> dict[str, Any]:
         "gossip_active": view.info.gossip_active,
         **({} if view.ring is None else ring_state_to_json(view.ring)),
         "filling_stores": [{"keyspace": keyspace, "store": store} for keyspace, store in filling_stores],
+        "repairs_paused": is_repair_paused(view.members),
         "nodes": nodes,
     }
 

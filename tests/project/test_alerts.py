@@ -41,6 +41,7 @@ CASES = [
     ("StoreCannotBeFilled", "antientropy_replicator_copy_failing", "0x100 1 0x17 1", "0 1 stale _x3 " * 21),
     ("StrayRowsStay", "antientropy_stray_rows", "0x30 5x60 0x29", ONE),
     ("RepairIsLate", "antientropy_ranges_stalled", ZERO, ONE),
+    ("RepairsArePaused", "antientropy_repairs_paused", "0x70 1x49", ONE),
     ("DiskWritesFail", "kvstore_commit_failures_total", ONE, RISING),
 ]
 

@@ -20,6 +20,7 @@ from antientropy.repair.running import finish_repair
 from antientropy.replicator.core.repair_status import DISTANCE_SECONDS_MIN, Attempt, RepairStatus
 from antientropy.replicator.status import SharedStatus
 from antientropy.replicator.triggers import RepairTriggers
+from antientropy.service.pause import RepairPause
 from gossiper import AsyncGossiper, EndpointView, EventsMissed, Status
 from gossiper.core.model.messages import VersionedValue
 from gossiper.testing import run
@@ -104,7 +105,8 @@ class Member:
             yield build_update(outcome)
 
         with suppress(TimeoutError):
-            await asyncio.wait_for(RepairTriggers(self.shared.member, "kv", self.shared, repair).run(), seconds)
+            triggers = RepairTriggers(self.shared.member, "kv", self.shared, repair, RepairPause(None, lambda: 0))
+            await asyncio.wait_for(triggers.run(), seconds)
         return times
 
 

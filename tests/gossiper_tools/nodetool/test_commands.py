@@ -290,6 +290,7 @@ async def test_status_json(run: Run) -> None:
         "alive_count": 1,
         "gossip_active": True,
         "filling_stores": [],
+        "repairs_paused": False,
     }
     assert nodes[0] == {
         "endpoint": "127.0.0.1:7000",

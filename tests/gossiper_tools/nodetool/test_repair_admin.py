@@ -26,8 +26,9 @@ from antientropy.core.tokens import TOKEN_MAX, TokenRange, node_range
 from antientropy.repair.models import RangeSummary, RepairState, ScheduledRange
 from antientropy.repair.rpc.throttle import Throttle
 from antientropy.v1 import admin_pb2 as pb
+from antientropy.v1.admin_pb2 import Schedule
 from gossiper_tools.nodetool import repair_report
-from gossiper_tools.nodetool.repair_report import format_duration, format_range, format_rough_duration
+from gossiper_tools.nodetool.repair_report import format_duration, format_pause, format_range, format_rough_duration
 from gossiper_tools.progress import format_percent
 
 Run = Callable[..., Awaitable[CommandResult]]
@@ -358,6 +359,10 @@ async def test_throttle_is_set(run: Run, size: str, limit: float | None) -> None
 # --- schedule
 
 
+def test_pause_through_a_node_of_the_last_release_is_reported_as_local() -> None:
+    assert "only to this node" in format_pause(Schedule(paused=True))
+
+
 async def test_schedule_is_shown_paused_and_resumed(run: Run) -> None:
     scheduler = FakeScheduler(
         (
@@ -367,11 +372,11 @@ async def test_schedule_is_shown_paused_and_resumed(run: Run) -> None:
         ),
         ("22:00-06:00", "12:00-13:00"),
     )
-    async with serve_repair_admin(FakeRepairService(), scheduler) as port:
+    async with serve_repair_admin(FakeRepairService(pause=scheduler.pause), scheduler) as port:
         result = await run(port, "schedule")
         json_result = await run(port, "schedule", "status", "--output", "json")
         pause_result = await run(port, "schedule", "pause")
-        was_paused = scheduler.paused
+        was_paused = scheduler.status().paused
         resume_result = await run(port, "schedule", "resume", "--output", "json")
     assert result.out == (
         "Automatic repair       : on\n"
@@ -388,10 +393,19 @@ async def test_schedule_is_shown_paused_and_resumed(run: Run) -> None:
         "waiting for 127.0.0.1:7003, which is down\n"
     )
     assert was_paused
-    assert not scheduler.paused
+    assert not scheduler.status().paused
+    assert "only on this node" in pause_result.out
     assert pause_result.out.startswith("Automatic repair       : paused\n")
     content = json_result.json
-    assert resume_result.json == content
+    assert resume_result.json == content | {"pause": content["pause"] | {"issued_time": "2026-01-02T03:04:05.001Z"}}
+    assert content.pop("pause") == {
+        "issued_time": None,
+        "is_paused": False,
+        "is_shared": False,
+        "is_saved": False,
+        "old_members": [],
+        "unreached_members": [],
+    }
     first = content.pop("ranges")[0]
     assert content == {
         "stopped": False,

@@ -26,6 +26,7 @@ from antientropy.repair.maintenance import scrub_next_partition
 from antientropy.repair.models import RepairInfo, RepairStatistics
 from antientropy.replicas.indexed import Replica
 from antientropy.replicas.watermarks import WatermarkStore
+from antientropy.service.pause import PAUSE_KEY, RepairPause
 from gossiper import GossipConfig
 from gossiper.coordination.jobs.records import Outcome, RunRecord
 from gossiper.core.model.messages import Sender
@@ -184,6 +185,15 @@ def test_repair_history(new: Path, old: Path) -> None:
         (old / "repairs.jsonl").write_text(sample)
         reader.load()
         assert (reader.ranges("kv"), reader.repairs) == ([entry], repairs)
+
+
+async def test_pause_of_repairs(new: Path, old: Path) -> None:
+    """The file has the gossiped value."""
+    await RepairPause(new, lambda: GENERATION).set_paused(is_paused=True)
+    with check_values("repair_pause", {"key": PAUSE_KEY, "file": (new / "repair_pause").read_text()}) as sample:
+        (old / "repair_pause").write_text(sample["file"])
+        await (reader := RepairPause(old, lambda: 0)).load()
+        assert (reader.is_paused, reader.describe().issued_at) == (True, GENERATION)
 
 
 def test_backup_of_kvstore(new: Path, old: Path) -> None:
