@@ -80,7 +80,7 @@ class RepairPause:
 
     @property
     def _path(self) -> Path | None:
-        directory = self._data_dir or (self._member and self._member.config.data_dir)
+        directory = self._data_dir or (None if self._member is None else self._member.config.data_dir)
         return None if directory is None else directory / PAUSE_FILE_NAME
 
     async def load(self) -> None:
