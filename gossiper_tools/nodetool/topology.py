@@ -194,7 +194,8 @@ def _leave(node: NodeClient, handoff_timeout_seconds: float, *, force: bool) -> 
     "-f",
     "--force",
     is_flag=True,
-    help="In kvstore, leave even if too few nodes remain. Under a placement, leave even if the handoff fails.",
+    help="In kvstore, leave even if too few nodes remain or they lack room. Under a placement, leave even if the "
+    "handoff fails.",
 )
 @click.option("--cancel", is_flag=True, help="In kvstore, stop a decommission. The node takes its partitions back.")
 @_handoff_timeout_option
@@ -448,7 +449,9 @@ def _parse_host_id(text: str) -> str:
 
 @node_command("nodetool removenode 8b244cb0-135d-4745-b498-86f46187348f", "nodetool removenode --force 8b244cb0")
 @click.argument("host_id", type=_parse_host_id)
-@click.option("-f", "--force", is_flag=True, help="Remove it even without a majority, or if rows would be lost.")
+@click.option(
+    "-f", "--force", is_flag=True, help="Remove it even without a majority, or if rows would be lost or not fit."
+)
 def removenode(options: Options, host_id: str, *, force: bool) -> None:
     """Permanently remove a dead node from the cluster.
 

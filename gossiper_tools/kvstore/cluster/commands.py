@@ -9,14 +9,16 @@ import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from antientropy.errors import StoreError
 from antientropy.gossip import GONE_STATUSES
 from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, DeliveryError, LeaveReport
+from gossiper_tools.kvstore.cluster.capacity import Capacity
 from gossiper_tools.kvstore.cluster.core.quorum import count_majority
-from gossiper_tools.kvstore.cluster.core.roster import Roster
+from gossiper_tools.kvstore.cluster.core.roster import Member, Roster
 from gossiper_tools.kvstore.cluster.exchange import RosterExchange
 from gossiper_tools.kvstore.cluster.handoff import Handoff
 from gossiper_tools.kvstore.cluster.ring import REMOVED_MESSAGE, Ring
@@ -38,6 +40,7 @@ class Commands:
         ring: Ring,
         exchange: RosterExchange,
         handoff: Handoff,
+        capacity: Capacity,
         *,
         gossiper: AsyncGossiper,
         store: RowStore,
@@ -47,6 +50,7 @@ class Commands:
         self._ring = ring
         self._exchange = exchange
         self._handoff = handoff
+        self._capacity = capacity
         self._gossiper = gossiper
         self._store = store
         self._application = application
@@ -106,6 +110,9 @@ class Commands:
             if self._ring.member.is_leaving:
                 return
             self._check_enough_remain(self._ring.roster.members, force=force)
+            if not force:
+                after = self._ring.roster.with_member(replace(self._ring.member, is_leaving=True))
+                await self._capacity.check_room(after, "cannot decommission", "or add a node first")
             await self._set_leaving(is_leaving=True)
             # Only the members that reply are counted, because any other may be leaving at the same time.
             replies = await self._exchange.exchange_with(self._ring.roster.members)
@@ -169,12 +176,13 @@ class Commands:
         """Permanently remove a dead member, even one that gossip has forgotten. Its partitions get new owners."""
         self.check_running()
         replies = await self._exchange.exchange_with(self._ring.roster.members)
-        member = self._ring.roster.members.get(host_id)
-        if member is None or self._ring.is_member_alive(host_id):
-            state = "is not a member" if member is None else "is alive; decommission it instead"
-            raise ClusterError(f"cannot remove {host_id}: it {state}")
         if not force:
-            self._check_removal(host_id, len(replies) + 1)
+            member = self._find_removable_member(host_id, len(replies) + 1, force=False)
+            after = self._ring.roster.merge(Roster(removed={host_id: member.last_generation}))
+            advice = "start a new node with --replace instead, or force the removal and let the stores fill up"
+            await self._capacity.check_room(after, f"cannot remove {host_id}", advice)
+        # During the measurement, the member may have returned, or another one may have been removed.
+        member = self._find_removable_member(host_id, len(replies) + 1, force=force)
         removal = Roster(removed={host_id: member.last_generation})
         if not self._ring.roster.merge(removal).is_removed(member):
             raise ClusterError(f"cannot remove {host_id}: the list of removed members is full of later generations")
@@ -182,6 +190,15 @@ class Commands:
             self._gossiper.remove(host_id)
         await self._ring.remove(removal)
         await self._exchange.exchange_with(self._ring.roster.members)
+
+    def _find_removable_member(self, host_id: str, reached_count: int, *, force: bool) -> Member:
+        member = self._ring.roster.members.get(host_id)
+        if member is None or self._ring.is_member_alive(host_id):
+            state = "is not a member" if member is None else "is alive; decommission it instead"
+            raise ClusterError(f"cannot remove {host_id}: it {state}")
+        if not force:
+            self._check_removal(host_id, reached_count)
+        return member
 
     def _check_removal(self, host_id: str, reached_count: int) -> None:
         roster = self._ring.roster
@@ -247,25 +264,11 @@ class Commands:
             await self._exchange.exchange_with(ring.roster.members)
         else:
             await self._exchange_with_all("cannot change the replication factor")
-
-        def change(roster: Roster) -> Roster:
-            if factor == roster.replication_factor:
-                return roster
-            if not roster.created_at:
-                raise ClusterError("cannot change the replication factor: the cluster has not been created yet")
-            if roster.is_changing_factor and factor not in roster.factors:
-                raise ClusterError(
-                    f"cannot change the replication factor: the change to {roster.replication_factor} has not "
-                    "finished; see nodetool netstats"
-                )
-            if factor not in roster.factors and factor > (count := len(roster.staying_members)):
-                raise ClusterError(
-                    f"cannot keep {factor} copies of each row on {format_count(count, 'node')}; add nodes first"
-                )
-            logger.info("changing the replication factor from %d to %d", roster.replication_factor, factor)
-            return replace(roster, replication_factor=factor, factor_sequence=roster.factor_sequence + 1)
-
-        await ring.update(change)
+        after = _change_factor(factor, ring.roster)
+        await self._capacity.check_room(after, f"cannot keep {factor} copies of each row", "or add nodes first")
+        if factor != ring.roster.replication_factor:
+            logger.info("changing the replication factor from %d to %d", ring.roster.replication_factor, factor)
+        await ring.update(partial(_change_factor, factor))
         await self._exchange.exchange_with(ring.roster.members)
         if ring.roster.replication_factor != factor:
             raise ClusterError(f"a concurrent command has set the factor to {ring.roster.replication_factor} instead")
@@ -283,3 +286,19 @@ class Commands:
         for host_id in sorted(self._ring.find_live_members()):
             if rejection := self._exchange.peer_rejections.get(host_id):
                 raise ClusterError(f"{action}: {self._ring.roster.endpoints[host_id]} reports: {rejection}")
+
+
+def _change_factor(factor: int, roster: Roster) -> Roster:
+    """Return ``roster`` with the replication factor ``factor``, or raise ``ClusterError``."""
+    if factor == roster.replication_factor:
+        return roster
+    if not roster.created_at:
+        raise ClusterError("cannot change the replication factor: the cluster has not been created yet")
+    if roster.is_changing_factor and factor not in roster.factors:
+        raise ClusterError(
+            f"cannot change the replication factor: the change to {roster.replication_factor} has not "
+            "finished; see nodetool netstats"
+        )
+    if factor not in roster.factors and factor > (count := len(roster.staying_members)):
+        raise ClusterError(f"cannot keep {factor} copies of each row on {format_count(count, 'node')}; add nodes first")
+    return replace(roster, replication_factor=factor, factor_sequence=roster.factor_sequence + 1)

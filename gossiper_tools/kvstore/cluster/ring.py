@@ -233,12 +233,18 @@ class Ring(Membership):
         """True if this member has been removed from the cluster."""
         return bool(self.host_id) and self.roster.is_removed(self.member)
 
-    def describe_full_store(self, error: StoreFullError) -> str:
-        """Return ``error`` with the name of this node, and with the way out that needs no space."""
-        return (
-            f"{self._gossiper.endpoint} is full; if this persists, make room on it, or stop it and run nodetool "
-            f"removenode {self._gossiper.host_id} on another node ({error})"
-        )
+    def describe_full_store(self, error: StoreFullError, roster: Roster) -> str:
+        """Return ``error`` with the name of this node, and with the way out of ``roster`` that needs no space."""
+        host_id = self._gossiper.host_id
+        leaving = {member.host_id: member.endpoint for member in roster.members.values() if member.is_leaving}
+        # A removal would leave even less room for the rows that a command is moving to this node.
+        if leaving and host_id not in leaving:
+            remedy = f"run nodetool decommission --cancel on {', '.join(sorted(leaving.values()))}"
+        elif not leaving and (factor := min(roster.factors)) < roster.replication_factor:
+            remedy = f"go back with nodetool setreplicationfactor {factor}"
+        else:
+            remedy = f"stop it and run nodetool removenode {host_id} on another node"
+        return f"{self._gossiper.endpoint} is full; if this persists, make room on it, or {remedy} ({error})"
 
     def is_member_alive(self, host_id: str) -> bool:
         """Return True if gossip has seen the member ``host_id`` itself alive at its endpoint."""
@@ -377,7 +383,7 @@ class Ring(Membership):
         except BaseException as error:
             self._closed_partitions = None  # The next update makes the store match the roster in memory again.
             if isinstance(error, StoreFullError):
-                self.save_error = self.describe_full_store(error)
+                self.save_error = self.describe_full_store(error, roster)
                 raise StoreFullError(self.save_error) from error
             raise
         if roster != self.roster:

@@ -306,6 +306,63 @@ class FetchRosterResponse(_message.Message):
 Global___FetchRosterResponse: _TypeAlias = FetchRosterResponse  # noqa: Y015
 
 @_typing.final
+class MeasureStoreRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_ID_FIELD_NUMBER: _builtins.int
+    host_id: _builtins.str
+    """The host ID that the caller expects at this endpoint."""
+    def __init__(
+        self,
+        *,
+        host_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host_id", b"host_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MeasureStoreRequest: _TypeAlias = MeasureStoreRequest  # noqa: Y015
+
+@_typing.final
+class MeasureStoreResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FREE_BYTES_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_FIELD_NUMBER: _builtins.int
+    PARTITION_BYTES_FIELD_NUMBER: _builtins.int
+    ERROR_BYTES_FIELD_NUMBER: _builtins.int
+    free_bytes: _builtins.int
+    """The most that the store can still grow. It is unset if that is unknown."""
+    stored_bytes: _builtins.int
+    @_builtins.property
+    def partition_bytes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The least space that a copy of each of the 256 partitions takes. A large store estimates it from a sample."""
+
+    @_builtins.property
+    def error_bytes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The standard error of each estimate."""
+
+    def __init__(
+        self,
+        *,
+        free_bytes: _builtins.int | None = ...,
+        stored_bytes: _builtins.int = ...,
+        partition_bytes: _abc.Iterable[_builtins.int] | None = ...,
+        error_bytes: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "free_bytes", b"free_bytes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "error_bytes", b"error_bytes", "free_bytes", b"free_bytes", "partition_bytes", b"partition_bytes", "stored_bytes", b"stored_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
+    _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__free_bytes) -> _WhichOneofReturnType__free_bytes | None: ...
+
+Global___MeasureStoreResponse: _TypeAlias = MeasureStoreResponse  # noqa: Y015
+
+@_typing.final
 class Rows(_message.Message):
     """Rows as columns of equal length."""
 

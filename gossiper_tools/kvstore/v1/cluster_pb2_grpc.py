@@ -44,6 +44,11 @@ class ClusterServiceStub(object):
                 request_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.FetchRosterRequest.SerializeToString,
                 response_deserializer=gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.FetchRosterResponse.FromString,
                 _registered_method=True)
+        self.MeasureStore = channel.unary_unary(
+                '/kvstore.v1.ClusterService/MeasureStore',
+                request_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.MeasureStoreRequest.SerializeToString,
+                response_deserializer=gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.MeasureStoreResponse.FromString,
+                _registered_method=True)
         self.Read = channel.unary_unary(
                 '/kvstore.v1.ClusterService/Read',
                 request_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.ReplicaReadRequest.SerializeToString,
@@ -68,6 +73,13 @@ class ClusterServiceServicer(object):
 
     def FetchRoster(self, request, context):
         """Returns the roster without changing it. A starting node checks with it whether it may use its host ID and address.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MeasureStore(self, request, context):
+        """Reports the free space of a store and the sizes of its partitions. A node of 0.4.0 replies UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -99,6 +111,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.FetchRoster,
                     request_deserializer=gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.FetchRosterRequest.FromString,
                     response_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.FetchRosterResponse.SerializeToString,
+            ),
+            'MeasureStore': grpc.unary_unary_rpc_method_handler(
+                    servicer.MeasureStore,
+                    request_deserializer=gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.MeasureStoreRequest.FromString,
+                    response_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.MeasureStoreResponse.SerializeToString,
             ),
             'Read': grpc.unary_unary_rpc_method_handler(
                     servicer.Read,
@@ -165,6 +182,33 @@ class ClusterService(object):
             '/kvstore.v1.ClusterService/FetchRoster',
             gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.FetchRosterRequest.SerializeToString,
             gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.FetchRosterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MeasureStore(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.ClusterService/MeasureStore',
+            gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.MeasureStoreRequest.SerializeToString,
+            gossiper__tools_dot_kvstore_dot_v1_dot_cluster__pb2.MeasureStoreResponse.FromString,
             options,
             channel_credentials,
             insecure,

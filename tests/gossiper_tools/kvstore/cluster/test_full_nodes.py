@@ -97,11 +97,41 @@ async def test_full_node_that_stays_is_named_until_it_has_room(
     cluster: ShardedCluster, methods: tuple[str, ...]
 ) -> None:
     await cluster.grow_and_fill(4)
-    with fill_disk(cluster, 3, methods), pytest.raises(ClusterError, match=f"{cluster.endpoint(3)} is full.*make room"):
+    with (
+        fill_disk(cluster, 3, methods),
+        pytest.raises(ClusterError, match=f"{cluster.endpoint(3)} is full.*make room") as caught,
+    ):
         await cluster[4].decommission(force=True, timeout_seconds=20)
+    assert f"--cancel on {cluster.endpoint(4)}" in str(caught.value)
+    assert "removenode" not in str(caught.value)
     await cluster[4].decommission(timeout_seconds=200)
     await cluster.kill(4)
     await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners()
+
+
+@pytest.mark.slow
+@in_cluster
+async def test_higher_factor_that_blocks_on_a_full_node_is_reverted_as_advised(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(4)
+    with fill_disk(cluster, 3):
+        await cluster[1].set_replication_factor(4)
+        await cluster.wait_until(lambda: "setreplicationfactor 3" in cluster[1].status().blocker)
+        await cluster[1].set_replication_factor(3)
+        await cluster.wait_until(lambda: not cluster[1].roster.is_changing_factor)
+        await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners()
+
+
+@pytest.mark.slow
+@in_cluster
+async def test_decommission_that_blocks_on_a_full_node_is_cancelled_as_advised(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(4)
+    with fill_disk(cluster, 3):
+        with pytest.raises(ClusterError, match="--cancel"):
+            await cluster[4].decommission(timeout_seconds=20)
+        await cluster[4].cancel_decommission()
+        await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
