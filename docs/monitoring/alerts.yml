@@ -73,14 +73,6 @@ groups:
         annotations:
           summary: "The stores of the keyspace {{ $labels.keyspace }} cannot be kept equal"
           description: "Run nodetool repair, which names the store or the rows that fail. If a crashed store will not return, run nodetool removenode."
-      - alert: RepairsArePaused
-        # A pause outlasts restarts, so nothing else ends one that was forgotten. This covers kvstore and rings too.
-        expr: max by (cluster) (antientropy_repairs_paused) > 0
-        for: 1h
-        labels: { severity: warning }
-        annotations:
-          summary: "Automatic repairs have been paused for more than an hour"
-          description: "Replicas that miss writes stay behind. Run nodetool repair_admin schedule resume, or silence this alert for the length of the pause."
       - alert: StoreCannotBeFilled
         # A restart resets the gauge, and would reset `for` too. This rule instead requires a failure now, one at least
         # 15 minutes ago, and two in between. Six minutes outlast the longest delay of Kubernetes before a restart.
@@ -105,6 +97,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} rows of the keyspace {{ $labels.keyspace }} that it does not own"
           description: "Run nodetool repair, which names the owner that does not take the rows. A store without drop keeps them."
+      - alert: RepairsArePaused
+        # A pause outlasts restarts, so nothing else ends one that was forgotten.
+        expr: max by (cluster) (antientropy_repairs_paused) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "Automatic repairs have been paused for more than an hour"
+          description: "Replicas that miss writes stay behind. Run nodetool repair_admin schedule resume, or silence this alert for the length of the pause."
   - name: sharding
     rules:
       - alert: QuorumIsLost
