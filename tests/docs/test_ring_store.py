@@ -117,7 +117,8 @@ def test_ring_keeps_three_copies_through_the_steps_of_the_guide(start: Start, ev
     assert fifth.count() == 3 * KEY_COUNT - count_copies() > 0
     assert_output_matches(documented["python examples/ring_store.py"], fifth.read_last_lines(2))
 
-    assert_output_matches(documented["nodetool -p 7004 decommission"], fifth.run_nodetool("nodetool decommission"))
+    output = fifth.run_nodetool("nodetool decommission")
+    assert_output_matches(documented["nodetool -p 7004 decommission"], fifth.errors + output)
     assert (count_copies(), fifth.count()) == (3 * KEY_COUNT, 0)
 
     fourth.process.send_signal(signal.SIGTERM)

@@ -21,6 +21,7 @@ from postgres import run_postgres
 from releases import extract_last_release
 
 from antientropy import RepairState
+from antientropy.replicas.system_table import read_store_id
 from gossiper import Gossiper
 
 pytestmark = pytest.mark.slow
@@ -137,12 +138,23 @@ def start_together(start: Callable[[], object], constructor: Mock) -> set[str]:
     """Call ``start`` in six threads at the same time, and return the store names that ``constructor`` has received."""
     constructor.reset_mock()
     barrier = threading.Barrier(6, timeout=60)
+
+    def read_name(call: Any) -> str:
+        barrier.wait()
+        return f"{call.kwargs['store']}:{read_store_id(call.kwargs['system_table'], 'test')}"
+
     with ThreadPoolExecutor(barrier.parties) as pool:
         list(pool.map(lambda _: (barrier.wait(), start()), range(barrier.parties)))
-    return {call.kwargs["store"] for call in constructor.call_args_list}
+        return set(pool.map(read_name, constructor.call_args_list))
+
+
+@pytest.fixture
+def importable_examples(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(EXAMPLES)
 
 
 @pytest.mark.parametrize("dialect", DIALECTS)
+@pytest.mark.usefixtures("importable_examples")
 def test_workers_share_a_name_that_no_other_database_at_their_url_has(create: Create, dialect: str) -> None:
     names = set[str]()
     with patch("antientropy.Replicator") as constructor, patch("gossiper.Gossiper"):
@@ -155,6 +167,7 @@ def test_workers_share_a_name_that_no_other_database_at_their_url_has(create: Cr
     assert len(names) == 5
 
 
+@pytest.mark.usefixtures("importable_examples")
 def test_workers_of_the_sqlite_store_share_a_name_that_no_other_file_at_their_path_has(tmp_path: Path) -> None:
     code, path = (EXAMPLES / "sqlite_store.py").read_text().partition("USAGE =")[0], tmp_path / "a.db"
     names = set[str]()

@@ -136,6 +136,7 @@ def test_older_version_does_not_overwrite_a_newer_one(
     a.insert("newer", updated_at="'2999-01-01 00:00:00.000002'")
     wait_for_pushes(a, b)
     wait_for_pushes(b, a)  # The echo would undo the update before it is pushed.
+    a.execute("DROP TRIGGER notes_update")  # It would reject the statement.
     a.execute("UPDATE notes SET title = 'older', updated_at = '2999-01-01 00:00:00.000001' WHERE title = 'newer'")
     wait_for_pushes(a, b)
     assert b.read_titles() == {"newer", "marker"}

@@ -93,7 +93,8 @@ class Scraper:
 
 
 async def drain(member: AsyncGossiper) -> None:
-    await GossipAdmin(member).Drain(DrainRequest(), Mock())
+    """Drain a member, whether or not its handover finishes."""
+    await GossipAdmin(member).Drain(DrainRequest(), AsyncMock())
 
 
 def test_healthy_day_is_silent_and_a_crash_after_it_fires(tmp_path: Path) -> None:

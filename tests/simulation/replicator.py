@@ -63,6 +63,7 @@ from typing import Final
 from antientropy import AsyncReplicator, RepairError, RepairState
 from antientropy.gossip import build_gossip_key
 from antientropy.repair.rpc.memory import ServicerHandler
+from antientropy.repair.rpc.transport import CallError
 from antientropy.replicator.core.repair_status import RepairStatus
 from antientropy.replicator.replicas import is_up
 from gossiper import AsyncGossiper, DeliveryError
@@ -484,7 +485,11 @@ class ReplicatorSimulation:
             await worker.member.leave(timeout_seconds=1)
         else:
             self._record("drain", worker.member.endpoint)
-            await ServicerHandler(GossipAdmin(worker.member)).unary("Drain", DrainRequest(), "")
+            try:
+                await ServicerHandler(GossipAdmin(worker.member)).unary("Drain", DrainRequest(), "")
+            except CallError as error:  # The stop tries again, and ``lost_at_stop`` judges both attempts.
+                if "taken over" not in error.detail:
+                    raise
 
     async def _stop(self, worker: Worker) -> None:
         """Stop a worker, and check ``lost_at_stop``."""

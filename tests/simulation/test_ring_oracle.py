@@ -88,20 +88,32 @@ async def fail_part(_context: RepairContext, endpoint: str, _request: object) ->
     raise PeerError(endpoint, "has failed")
 
 
-async def do_nothing(*_: object) -> None:
+async def do_nothing(*_: object, **__: object) -> None:
     pass
 
 
+#: The last checks before a drop would hide a defect in the earlier ones.
+UNCHECKED_OWNERS = (handoff, "_describe_doubt", lambda *_: ""), (handoff._Handoff, "_check_owners", do_nothing)
 #: The invariant that must fail, a seed that shows the defect, and the attributes to replace.
 DEFECTS: dict[str, tuple[Any, ...]] = {
     "only the initiator sends strays": ("false_completion", 0, (strays, "check_outcomes", overlook_strays)),
     "a node with strays receives rows": ("unowned_merge", 0, (SessionStateMachine, "is_receiver", lambda *_: True)),
     "a participant may name other owners": ("unowned_merge", 7, (Placement, "find_objections", lambda *_: {})),
     "the owners may change in a repair": ("false_completion", 21, (Placement, "describe_change", lambda *_: "")),
-    "some owners are enough for a drop": ("early_drop", 1, (Outcome, "list_settled", trust_absent_owners)),
-    "an owner that has failed counts": ("early_drop", 1, (Outcome, "list_settled", trust_failed_owners)),
+    "some owners are enough for a drop": (
+        "early_drop",
+        1,
+        (Outcome, "list_settled", trust_absent_owners),
+        *UNCHECKED_OWNERS,
+    ),
+    "an owner that has failed counts": (
+        "early_drop",
+        1,
+        (Outcome, "list_settled", trust_failed_owners),
+        *UNCHECKED_OWNERS,
+    ),
     "merge may omit rows": ("early_drop", 1, (ScannedStore, "check_merged_rows", tolerate_absent_rows)),
-    "a drop may outlast its turn": ("lost_row", 12, (StoreAdapter, "scan", scan_during_drop)),
+    "a drop may outlast its turn": ("lost_row", 12, (StoreAdapter, "scan", scan_during_drop), *UNCHECKED_OWNERS),
     "only local partitions are covered": ("false_completion", 0, (Placement, "select", select_own_partitions)),
     "members outside the ring are overlooked": ("stray_left", 23, (strays, "find_members", find_no_members)),
     # A coordinator that has crashed also fails the check, which would hide the defect. These fail only their parts.

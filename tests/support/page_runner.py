@@ -22,6 +22,7 @@ import uuid
 from collections.abc import Callable
 from contextlib import ExitStack, redirect_stderr, redirect_stdout
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
 import pytest
@@ -212,6 +213,8 @@ class PageRunner:
             return 0, ""
         if program == "python":
             return 0, self.start(command).wait()
+        if ">" in arguments:  # The program must see the file as its standard output.
+            return _run_shell(f"PATH={shlex.quote(str(Path(sys.executable).parent))}:$PATH {command}")
         if program not in _PROGRAMS:
             return _run_shell(command)
         status, output = self._run_program(program, arguments)

@@ -55,13 +55,16 @@ _NUMBER = re.compile(r"\d(?:[\d.,:]*\d)?(?: ?(?:m?s|[kKM]i?B|B)\b)?")
 def assert_output_matches(documented: str, actual: str, *, exact: bool = False) -> None:
     """Assert that a page shows the output that a command really printed.
 
-    A documented line that consists of ``...`` stands for any number of lines. Blank lines and the width of spaces are
-    ignored. Unless ``exact`` is set, numbers and hexadecimal identifiers may differ too.
+    A documented line that consists of ``...`` stands for any number of lines, and ``=...`` for any value. Blank lines
+    and the width of spaces are ignored. Unless ``exact`` is set, numbers and hexadecimal identifiers may differ too.
     """
 
     def normalize(text: str) -> list[str]:
         lines = (text if exact else _NUMBER.sub("#", _IDENTIFIER.sub("0", text))).splitlines()
         return [" ".join(line.split()) + "\n" for line in lines if line.strip()]
 
-    pattern = "".join(r"(?:.*\n)*?" if line == "...\n" else re.escape(line) for line in normalize(documented))
+    def escape(line: str) -> str:
+        return re.escape(line).replace(re.escape("=..."), r"=\S+")
+
+    pattern = "".join(r"(?:.*\n)*?" if line == "...\n" else escape(line) for line in normalize(documented))
     assert re.fullmatch(pattern, "".join(normalize(actual))), f"the page shows:\n{documented}\nthe output is:\n{actual}"

@@ -142,9 +142,10 @@ def test_filled_source_whose_mark_is_late_is_awaited() -> None:
 
 
 @pytest.mark.parametrize(
-    ("absent_count", "has_expired", "is_ready"), [(5, False, True), (40, False, False), (40, True, True)]
+    ("absent_count", "has_expired", "is_ready"),
+    [(1, False, False), (1, True, True), (40, False, False), (40, True, True)],
 )
-def test_many_absent_rows_fail_a_copy(absent_count: int, has_expired: bool, is_ready: bool) -> None:
+def test_absent_rows_fail_a_copy_unless_they_have_expired(absent_count: int, has_expired: bool, is_ready: bool) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         (a,), new, absent = await start_filled(cluster, 1), Store({}, HOUR), number_rows(absent_count)

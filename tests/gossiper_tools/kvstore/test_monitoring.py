@@ -69,6 +69,7 @@ async def test_every_series_in_the_dashboard_and_alerts_has_a_value(tmp_path: Pa
             write_task = asyncio.create_task(_write_forever(first.addresses.clients))
             pages = [str(node.addresses.web) for node in (first, second)]
             required_series = set(re.findall(r"\b[a-z]+_[a-z_]+\b(?!\()(?=[\[{ )]|$)", " ".join((*panels, *rules))))
+            required_series.remove("exported_endpoint")  # This is a label.
             assert len(required_series) > 10
             samples: set[str] = set()
             async with asyncio.timeout(TIMEOUT_SECONDS):
