@@ -23,6 +23,7 @@ the setting ``web_hosts``, to prevent DNS rebinding.
 from __future__ import annotations
 
 import json
+import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -295,7 +296,10 @@ class _BackgroundCache:
 
 def page(control: object = None) -> str:
     """Return the HTML of the status page. ``control`` configures the buttons that control a local cluster."""
-    text = resources.files("gossiper.web").joinpath("page.html").read_text("utf-8")
+    assets = resources.files("gossiper.web") / "assets"
+    # The page is served as one document, so that it works under any path and may load no other resource.
+    template = (assets / "page.html").read_text("utf-8")
+    text = re.sub(r"/\*include (\S+)\*/", lambda match: (assets / match[1]).read_text("utf-8"), template)
     return text.replace("/*control*/ null", json.dumps(control).replace("<", "\\u003c"))
 
 

@@ -10,7 +10,6 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import closing
-from importlib import resources
 from pathlib import Path
 from typing import Any
 from wsgiref.simple_server import make_server
@@ -22,6 +21,7 @@ from kv_nodes import InProcessNodes
 
 from gossiper import ConfigError, GossipConfig, Gossiper
 from gossiper.web import WebPage
+from gossiper.web import page as build_page
 from gossiper_tools.kvstore.devcluster.command import _listen
 from gossiper_tools.kvstore.devcluster.page import ClusterPage
 from peerkit import http as peerkit_http
@@ -165,7 +165,7 @@ def test_no_response_can_be_framed_or_sniffed(secure_page: tuple[Gossiper, str])
 
 def test_page_has_no_way_to_turn_text_into_markup() -> None:
     """The HTML is static, and its script must use none of the DOM interfaces that parse or run a string."""
-    text = resources.files("gossiper.web").joinpath("page.html").read_text("utf-8")
+    text = build_page()
     sinks = r"[a-z]HTML|document\.write|DOMParser|ContextualFragment|srcdoc|\beval\b|Function\(|\.(href|src)\b"
     assert not re.findall(sinks, text)
 
