@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from PIL import Image
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import Locator, Page, expect, sync_playwright
 
 PICTURE: Final = Path(__file__).resolve().parent.parent / "docs" / "page.png"
 TIMEOUT_MS: Final = 60_000
@@ -26,6 +26,11 @@ BASE_PORT: Final = 7500
 def run_tool(name: str, *arguments: str) -> None:
     """Run ``kvstore`` or ``nodetool``."""
     subprocess.run([sys.executable, "-m", f"gossiper_tools.{name}", *arguments], check=True)
+
+
+def find_gaps(page: Page, name: str) -> Locator:
+    """Return the row of a node in the panel of the failure detector."""
+    return page.locator("#gaps > div", has=page.locator("b", has_text=name))
 
 
 def kill_node(page: Page) -> None:
@@ -50,7 +55,7 @@ def repair_missed_write(page: Page, client_address: str) -> None:
 def pause_twice(page: Page) -> None:
     """Pause node4 twice for about 6 s, and wait until its watcher has raised the timeout."""
     # Its watcher must not be node3, because killing that node would discard what it has learned.
-    row = page.locator("#gaps > div", has_text="node4")
+    row = find_gaps(page, "node4")
     for _ in range(2):
         # A watcher can time a pause only after regular heartbeats. These are the current silence and three gaps.
         expect(row.locator("polygon:nth-child(-n+4):not(.late)")).to_have_count(4)
@@ -78,7 +83,7 @@ def main() -> int:
                 repair_missed_write(page, addresses["nodes"][0]["clients"])
                 pause_twice(page)
                 kill_node(page)
-                expect(page.locator("#gaps > div", has_text="node3").locator(".warning")).to_be_visible()
+                expect(find_gaps(page, "node3").locator(".warning")).to_be_visible()
                 page.evaluate("document.activeElement.blur()")
                 page.mouse.move(0, 0)
                 # A palette makes the file several times smaller.

@@ -29,6 +29,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from importlib import resources
+from itertools import starmap
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qs
 from wsgiref.types import StartResponse, WSGIEnvironment
@@ -42,8 +43,9 @@ from gossiper.member.gossiper import AsyncGossiper, Gossiper
 from gossiper.member.protocol.peer_views import collect_views
 from gossiper.member.protocol.reports import job_to_dict
 from gossiper.web.history import INTERNAL_PREFIX, PUBLIC_KEYS, EventHistory
+from gossiper.web.stream import TICK_SECONDS, encode_event, encode_tick, start_stream
 from peerkit import http
-from peerkit.http import SECURITY_HEADERS, RequestGuard, WebListener, respond, serve_metrics
+from peerkit.http import RequestGuard, WebListener, respond, serve_metrics
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
@@ -52,8 +54,10 @@ __all__ = ["WebListener", "WebPage", "page"]
 
 #: How long to wait for further events after a change, because events tend to arrive in bursts.
 _BATCH_DELAY_SECONDS: Final = 0.2
-#: The interval between keepalive messages. A disconnected client is detected only when a write to it fails.
-_KEEPALIVE_SECONDS: Final = 1.0
+#: The time by which a round of gossip may be late before the member counts as stalled.
+_STALL_SECONDS: Final = 5.0
+#: A cached value is withdrawn after two refresh intervals and this time, which covers the timeouts of a refresh.
+_CACHE_GRACE_SECONDS: Final = 5.0
 #: The refresh interval of peer views, in seconds per member. A refresh makes one call to each member.
 _VIEWS_REFRESH_SECONDS_PER_MEMBER: Final = 0.2
 _VIEWS_REFRESH_SECONDS_MIN: Final = 1.0
@@ -186,7 +190,7 @@ class WebPage(RequestGuard):
         except NotRunningError:
             return respond(start_response, "503 Service Unavailable", "text/plain", "the node is starting\n")
         events.discard_pending()
-        start_response("200 OK", [("Content-Type", "text/event-stream"), *SECURITY_HEADERS])
+        start_stream(start_response)
         return self._stream_updates(events.batch, is_private=http.is_on_loopback(environ))
 
     def _stream_updates(self, next_batch: Callable[[float], list[Any] | None], *, is_private: bool) -> Iterator[bytes]:
@@ -210,20 +214,29 @@ class WebPage(RequestGuard):
             }
             changed_parts = {name: text for name, text in parts.items() if last_sent.get(name) != text}
             last_sent |= changed_parts
-            yield (
-                "".join(f"event: {name}\ndata: {text}\n\n" for name, text in changed_parts.items()).encode() or b":\n\n"
-            )
-            events = next_batch(_KEEPALIVE_SECONDS)
+            yield b"".join(starmap(encode_event, changed_parts.items())) + encode_tick(self._find_problem())
+            events = next_batch(TICK_SECONDS)
             if events:
                 time.sleep(_BATCH_DELAY_SECONDS)
                 events += next_batch(0) or []
-        yield b"event: stopped\ndata: null\n\n"
+        yield encode_tick(f"{self._node.endpoint} has stopped.")
+
+    def _find_problem(self) -> str:
+        """Return the reason why the member no longer updates its view of the cluster, or an empty string."""
+        runner = self._supervisor.current.runner
+        if not runner.is_gossiping:
+            return f"{self._node.endpoint} is not gossiping."
+        due_at = self._member._read(  # noqa: SLF001 - internal
+            lambda engine: engine.state.now.monotonic + engine.state.table.local.interval_seconds
+        )
+        return f"{self._node.endpoint} has stalled." if runner.clock().monotonic > due_at + _STALL_SECONDS else ""
 
     def _describe_members(self, members: Sequence[EndpointView], *, is_private: bool) -> dict[str, object]:
         node = self._node
         return {
             "cluster": node.config.cluster_name,
             "observer": node.endpoint,
+            "has_values": is_private,
             "members": [
                 {
                     "endpoint": view.endpoint,
@@ -253,10 +266,11 @@ class WebPage(RequestGuard):
         return ring
 
     def _collect_views(self) -> object:
-        """Return a mapping from each peer to the members that it does not consider alive (None if it did not reply)."""
+        """Return the time, and for each peer the members that it does not consider alive (None if it did not reply)."""
         member_count = len(self._node.members())
         timeout_seconds = max(_VIEWS_TIMEOUT_SECONDS_MIN, _VIEWS_TIMEOUT_SECONDS_PER_MEMBER * member_count)
-        return self._supervisor.loop.wait(collect_views, self._supervisor.current.runner, timeout_seconds)
+        views = self._supervisor.loop.wait(collect_views, self._supervisor.current.runner, timeout_seconds)
+        return {"time": time.time(), "views": views}
 
 
 class _BackgroundCache:
@@ -273,8 +287,11 @@ class _BackgroundCache:
         """Return the cached value as JSON, and start a refresh if it is older than ``max_age_seconds``.
 
         Pass ``changed=True`` if the underlying data may have changed, which reduces the maximum age to a quarter.
+        The result is ``null`` if refreshes are long overdue, because one hangs or because no page was open.
         """
         with self._lock:
+            if time.monotonic() > self._refreshed_at + 2 * max_age_seconds + _CACHE_GRACE_SECONDS:
+                self._cached_json = "null"
             if changed:
                 self._is_stale = True
             if self._is_stale:
@@ -286,12 +303,11 @@ class _BackgroundCache:
 
     def _refresh(self) -> None:
         try:
-            self._cached_json = json.dumps(self._compute())
-        except Exception:  # noqa: BLE001 - the node is stopping, or its store is closed
-            self._cached_json = "null"
-        finally:
-            self._refreshed_at = time.monotonic()
-            self._is_refreshing = False
+            text = json.dumps(self._compute())
+        except BaseException:  # noqa: BLE001 - the node is stopping and may cancel the call, or its store is closed
+            text = "null"
+        with self._lock:
+            self._cached_json, self._refreshed_at, self._is_refreshing = text, time.monotonic(), False
 
 
 def page(control: object = None) -> str:

@@ -25,3 +25,18 @@ def open_in_browser(chromium: str, address: str, **options: object) -> Iterator[
         page.goto(address)
         yield page
         assert errors == []
+
+
+def expect_current(page: Page) -> None:
+    """Wait until the status page shows data that is not dimmed, and has no notice."""
+    expect(page.locator("#counts")).not_to_be_empty()
+    expect(page.locator("#counts")).to_have_css("opacity", "1")
+    expect(page.locator("#notice")).to_be_hidden()
+
+
+def expect_stale(page: Page, reason: str) -> None:
+    """Wait until the status page shows a notice that contains ``reason``, and has dimmed its data."""
+    expect(page.locator("#notice")).to_contain_text(reason)
+    expect(page.locator("#notice")).to_be_in_viewport()
+    for selector in "#counts", "#map", "#events", "summary > .soft":
+        expect(page.locator(selector).first).not_to_have_css("opacity", "1")

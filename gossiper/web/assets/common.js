@@ -1,38 +1,34 @@
 // The state and the helpers that all panels share.
-// Data from other nodes is always inserted as text, never as HTML.
+
 const CONTROL = /*control*/ null;
 const BASE = location.pathname.replace(/\/?$/, "/");
-const $ = (id) => document.getElementById(id);
-const createElement = (tag, text = "", className = "") => {
-  const element = document.createElement(tag);
-  element.textContent = text;
-  if (className) element.className = className;
-  return element;
-};
-const createSvgElement = (tag, attributes) => {
-  const element = document.createElementNS($("svg-namespace").namespaceURI, tag);
-  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
-  return element;
-};
 const LIVENESS_LABELS = { alive: "alive", suspect: "suspect", down: "down", unknown: "not confirmed" };
-const CELL_LABELS = { ...LIVENESS_LABELS, suspect: "no reply", silent: "no data", self: "itself" };
-// These keys are displayed elsewhere or are only useful to programs.
-const HIDDEN_KEYS = /^(STATUS|LOAD|HEALTH|HOST_ID|INTERNAL_|RELEASE_VERSION|NET_VERSION|REMOV|PLACEMENT|REPLICA_|REPAIRS_|FILLED_|MISSED_|LEADERSHIP|JOB_RUNS|HANDLERS|antientropy\.)/;
-const LARGE_CLUSTER_MIN = 12, CELL_PIXELS_MAX = 96, MAP_PIXELS_MIN = 160, INLINE_EXPLANATIONS_MAX = 3, BYTE_UNITS = ["B", "kB", "MB", "GB", "TB"];
-let members = [], jobs = [], views = {}, observer = "", nodes = {}, repairs = null, selectedCell = null, sharedKeys = new Set();
-const rows = new Map(), explanationKeys = new Map();
+const PARTITION_COUNT = 256, NAMES_SHOWN_MAX = 3, BYTE_UNITS = ["B", "kB", "MB", "GB", "TB"];
+// The latest data from the observer, which is the node whose view is shown.
+let observer = "", members = [], jobs = [], views = {}, events = [], repairs = null, ring = null;
+// The processes of a local cluster, by endpoint.
+let nodes = {};
+// The time of the last tick. The browser's own clock may be wrong.
+let now = 0;
+// A local cluster can be connected without being current, because its buttons work while no node responds.
+let isConnected = false, isCurrent = false;
 
 // The nodes of a local development cluster have display names.
 const displayName = (endpoint) => nodes[endpoint]?.name ?? endpoint;
 const compareNames = (a, b) => a.localeCompare(b, "en", { numeric: true });
+function formatNames(endpoints) {
+  const names = [...new Set(endpoints)].map(displayName).sort(compareNames), omittedCount = names.length - NAMES_SHOWN_MAX;
+  return names.slice(0, NAMES_SHOWN_MAX).join(", ") + (omittedCount > 0 ? ` and ${omittedCount} more` : "");
+}
 function formatDuration(seconds) {
-  // An age is negative if the browser's clock is behind the node's.
+  // An age is negative if another node's clock is ahead of the observer's.
   const [size, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([minimum]) => seconds >= minimum) ?? [1, "s"];
   return `${Math.max(0, Math.floor(seconds / size))} ${unit}`;
 }
+const formatDay = (seconds) => new Date(seconds * 1000).toDateString();
 function createTime(seconds) {
   const date = new Date(seconds * 1000);
-  const day = date.toDateString() === new Date().toDateString() ? "" : `${date.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} `;
+  const day = formatDay(seconds) === formatDay(now) ? "" : `${date.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} `;
   return Object.assign(createElement("time", day + date.toLocaleTimeString("en-GB")), { title: date.toString() });
 }
 function formatBytes(number) {

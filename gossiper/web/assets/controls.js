@@ -1,27 +1,66 @@
 // The buttons of a local cluster.
 
-function showButtons(endpoint) {
-  const node = nodes[endpoint], row = rows.get(endpoint), box = row.children[2];
-  row.querySelector(".name").textContent = node?.name ?? "";
-  const actions = (node?.actions ?? []).join();
-  if (box.dataset.actions === actions) return;
-  box.dataset.actions = actions;
-  const focused = box.contains(document.activeElement);
-  box.replaceChildren(...(node?.actions ?? []).map((action) => {
-    const button = createElement("button", action[0].toUpperCase() + action.slice(1));
-    button.setAttribute("aria-label", `${action} ${node.name}`);
-    button.addEventListener("click", async () => {
-      const command = JSON.stringify({ token: CONTROL.token, node: node.name, action });
-      const response = await fetch(`${BASE}do`, { method: "POST", body: command });
-      if (response.ok) showNodes(await response.json()); else alert(await response.text());
-    });
-    return button;
-  }));
-  if (focused) box.firstElementChild?.focus();
+// Each button keeps its place and its element, and none ever turns into Kill. A repeated press is thus harmless.
+const BUTTON_ACTIONS = [["kill"], ["pause", "resume", "start"], ["cut off", "heal"]];
+const ACTION_TIMEOUT_MS = 5000;
+let controls = { time: -Infinity }, pendingPresses = Promise.resolve();
+
+const isEnabled = (button) => button.getAttribute("aria-disabled") === "false";
+
+// Unlike the attribute "disabled", this leaves the focus where it is.
+function enableButton(button, isAvailable) {
+  button.setAttribute("aria-disabled", !(isAvailable && isConnected && controls.has_token));
 }
 
-function showNodes(update) {
-  nodes = update;
-  for (const endpoint of rows.keys()) showButtons(endpoint);
-  drawMap();
+// A press waits for the reply to the previous one, and then does what its button offers by then.
+function handlePress(event) {
+  const button = event.currentTarget;
+  // If the rows have moved, the second click of a double click hits another button.
+  if (event.detail > 1 && button.dataset.action === "kill") return;
+  pendingPresses = pendingPresses.then(() => isEnabled(button) && sendAction(button.dataset));
 }
+
+async function sendAction({ node, action }) {
+  const body = JSON.stringify({ token: CONTROL.token, node, action });
+  let error = "";
+  try {
+    const response = await fetch(`${BASE}do`, { method: "POST", body, signal: AbortSignal.timeout(ACTION_TIMEOUT_MS) });
+    if (response.ok) showControls(await response.json()); else error = await response.text() || `Status ${response.status}`;
+  } catch {
+    error = `There was no reply to "${node ? `${action} ${node}` : action}". Check whether it has taken effect.`;
+  }
+  render($("action-error"), error);
+}
+
+function showButtons(box, node) {
+  if (!node) return render(box);
+  if (!box.children.length) box.append(...BUTTON_ACTIONS.map(() => Object.assign(createElement("button"), { onclick: handlePress })));
+  BUTTON_ACTIONS.forEach((actions, index) => {
+    const button = box.children[index], action = actions.find((each) => node.actions.includes(each)) ?? actions[0];
+    Object.assign(button.dataset, { node: node.name, action });
+    button.setAttribute("aria-label", `${action} ${node.name}`);
+    render(button, action[0].toUpperCase() + action.slice(1));
+    enableButton(button, node.actions.includes(action));
+  });
+  if (node.state === "stopped" && document.activeElement === box.firstChild) box.children[1].focus();
+}
+
+function drawControls() {
+  if (!CONTROL) return;
+  drawMembers();
+  $("repair-button").hidden = false;
+  enableButton($("repair-button"), !controls.is_repairing && Object.values(nodes).some((node) => node.state === "running"));
+  render($("repair-button"), controls.is_repairing ? "Repairing…" : "Repair now");
+  $("token-notice").hidden = !isConnected || controls.has_token;
+}
+
+function showControls(update) {
+  // An event that was sent before an action can arrive after the reply to that action.
+  if (update.time < controls.time) return;
+  const isChanged = JSON.stringify({ ...update, time: 0 }) !== JSON.stringify({ ...controls, time: 0 });
+  controls = update;
+  nodes = update.nodes;
+  if (isChanged) drawControls();
+}
+
+$("repair-button").onclick = handlePress;

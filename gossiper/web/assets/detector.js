@@ -1,7 +1,6 @@
 // The panel of the failure detector.
 
-const PLOT_INTERVALS = 60, PHI_SHOWN_MAX = 99, GAPS_POLL_MS = 250, GAPS_STALE_MS = 3000;
-let staleTimer;
+const PLOT_INTERVALS = 60, PHI_SHOWN_MAX = 99, GAPS_POLL_MS = 250, GAPS_TIMEOUT_MS = 3000;
 
 // Time runs to the right, and ends now. A silence rises until the next heartbeat, so each gap is a triangle.
 function createPlot(watch) {
@@ -22,8 +21,10 @@ function createPlot(watch) {
 }
 
 function createGapsRow(endpoint, watch) {
-  const row = createElement("div"), text = createElement("div");
-  row.append(createElement("b", displayName(endpoint), `count ${watch?.liveness ?? ""}`), watch ? createPlot(watch) : createSvgElement("svg", { "aria-hidden": true }), text);
+  const row = withKey(endpoint, createElement("div")), text = createElement("div");
+  // A local cluster shows the readings of all watchers. Otherwise the heading names the only one.
+  const watcher = CONTROL && createElement("div", watch ? `by ${displayName(watch.watcher)}` : "\u00a0", "watcher soft");
+  row.append(createElement("div", [createElement("b", displayName(endpoint), `count ${watch?.liveness ?? ""}`), watcher]), watch ? createPlot(watch) : createSvgElement("svg", { "aria-hidden": true }), text);
   if (!watch) {
     text.append(createElement("span", "no data from a watcher", "soft"));
     return row;
@@ -34,7 +35,6 @@ function createGapsRow(endpoint, watch) {
   const note = extended !== timeout ? ` (slow: ${extended})` : watch.slack_seconds ? ", learned" : "";
   text.append(createElement("div", `phi ${phi}, silent ${watch.silence_seconds < 100 ? silence : formatDuration(watch.silence_seconds)}`, watch.silence_seconds > watch.timeout_seconds ? "warning" : ""),
     createElement("div", `timeout ${timeout}${note}`, "soft"));
-  row.title = `Watched by ${displayName(watch.watcher)}`;
   return row;
 }
 
@@ -43,15 +43,17 @@ function showGaps(watches) {
   const byEndpoint = new Map(watches.sort((a, b) => b.silence_seconds - a.silence_seconds).map((watch) => [watch.endpoint, watch]));
   const endpoints = CONTROL ? Object.keys(nodes) : [...byEndpoint.keys()].sort(compareNames);
   $("detector").hidden = !watches.length && (!CONTROL || $("detector").hidden);
-  $("gaps").replaceChildren(...endpoints.map((endpoint) => createGapsRow(endpoint, byEndpoint.get(endpoint))));
-  // The picture of a node that has stopped sending must not pass for a current one.
-  clearTimeout(staleTimer);
-  if (watches.length) staleTimer = setTimeout(showGaps, GAPS_STALE_MS, []);
+  render($("gaps"), endpoints.map((endpoint) => createGapsRow(endpoint, byEndpoint.get(endpoint))));
 }
 
 // The event stream of a local cluster comes from one node, but its picture combines all of them.
 async function pollGaps() {
-  const watches = document.hidden ? null : await fetch(`${BASE}gaps`).then((response) => response.json()).catch(() => null);
-  setTimeout(pollGaps, watches ? GAPS_POLL_MS : 4 * GAPS_POLL_MS);
-  if (watches) showGaps(watches);
+  $("detector-source").className = "small soft";
+  render($("detector-source"), "view of each node's watcher");
+  for (;;) {
+    const watches = document.hidden ? null
+      : await fetch(`${BASE}gaps`, { signal: AbortSignal.timeout(GAPS_TIMEOUT_MS) }).then((response) => response.json()).catch(() => null);
+    showGaps(watches ?? []);
+    await new Promise((resolve) => setTimeout(resolve, watches ? GAPS_POLL_MS : 4 * GAPS_POLL_MS));
+  }
 }

@@ -7,44 +7,31 @@ const EVENT_TEXTS = {
 };
 const HANDOFF_TEXTS = { joining: "is receiving its first partitions", moving: "is moving partitions", leaving: "is handing off all of its partitions", normal: "finished its handoff" };
 const EVENT_CLASSES = { alive: "alive", trusted: "alive", suspected: "suspect", dead: "down", leader: "leader" };
-let eventItems = new Map();
 
 function describeValue(key, value) {
-  if (key !== "HEALTH") return value === null ? `deleted ${key}` : `published ${key} = ${value}`;
+  if (key !== "HEALTH") return value === null ? phrase`deleted ${key}` : phrase`published ${key} = ${value}`;
   const [state, ...reason] = (value ?? "serving").split(",");
-  return state === "serving" ? "is serving" : `is not serving: ${reason.join(",") || "no reason given"}`;
+  return state === "serving" ? "is serving" : phrase`is not serving: ${reason.join(",") || "no reason given"}`;
 }
 
 function describeEvent(event) {
   switch (event.event) {
     case "dead": return event.reason === "shutdown" ? "shut down" : event.reason === "convicted" ? "is down" : `is down: ${event.reason}`;
-    case "leader": return event.endpoint ? `became the leader of ${event.role}` : `The role ${event.role} has no leader`;
+    case "leader": return event.endpoint ? phrase`became the leader of ${event.role}` : phrase`The role ${event.role} has no leader`;
     case "handoff": return HANDOFF_TEXTS[event.state] ?? event.state;
-    case "user_event": return `broadcast the event ${event.name}`;
-    case "changed": return Object.entries(event.values).map(([key, value]) => describeValue(key, value)).join(", ") + (event.omitted ? ` and ${event.omitted} more` : "");
+    case "user_event": return phrase`broadcast the event ${event.name}`;
+    case "changed": return [joinContent(Object.entries(event.values).map(([key, value]) => describeValue(key, value)), ", "), event.omitted > 0 && ` and ${event.omitted} more`];
     default: return EVENT_TEXTS[event.event] ?? event.event;
   }
 }
 
 function createEventItem(event) {
-  const item = createElement("li", "", EVENT_CLASSES[event.event]), text = createElement("span");
-  if (event.endpoint) text.append(createElement("b", displayName(event.endpoint)), " ");
-  text.append(describeEvent(event));
-  if (event.token) text.append(createElement("div", `token ${event.token}`, "soft"));
-  item.append(createTime(event.time), text);
-  return item;
+  const subject = event.endpoint && [createElement("b", displayName(event.endpoint)), " "];
+  const text = createElement("span", [subject, describeEvent(event), event.token && createElement("div", `token ${event.token}`, "soft")]);
+  return withKey(`${event.number} ${event.time}`, createElement("li", [createTime(event.time), text], EVENT_CLASSES[event.event]));
 }
 
-// The server sends its whole history. Existing items stay in place, which preserves the scroll position and selected text.
-function showEvents(events) {
-  const items = new Map(events.map((event) => {
-    const key = `${event.number} ${event.time}`;
-    return [key, eventItems.get(key) ?? createEventItem(event)];
-  }));
-  for (const [key, item] of eventItems) if (!items.has(key)) item.remove();
-  [...items.values()].forEach((item, index) => {
-    if ($("events").children[index] !== item) $("events").insertBefore(item, $("events").children[index] ?? null);
-  });
-  eventItems = items;
-  $("no-events").hidden = events.length > 0;
+function drawEvents() {
+  render($("events"), events.map(createEventItem));
+  $("no-events").hidden = events.length > 0 || !observer;
 }

@@ -1,26 +1,24 @@
 // The panel of leaders and jobs.
 
 const HEALTHY_OUTCOMES = ["scheduled", "running", "succeeded"];
+const listLedRoles = (member) => jobs.filter((job) => job.leader === member.endpoint).map((job) => job.role);
 
 function showJobs(update) {
+  const [before, after] = [jobs, update].map((list) => JSON.stringify(list.map((job) => [job.role, job.leader])));
   jobs = update;
+  drawJobs();
+  if (before !== after) drawMembers();
+}
+
+function drawJobs() {
   $("leaders").hidden = !jobs.length;
-  const body = $("leader-rows"), key = JSON.stringify(jobs.map((job) => [job.role, job.leader, job.token]));
-  if (body.dataset.key !== key) {  // Rebuilding the table would clear a selected token.
-    body.dataset.key = key;
-    body.replaceChildren(...jobs.flatMap(({ role, leader, token }) => {
-      const row = createElement("tr"), name = createElement("td"), runs = createElement("tr", "", "runs small soft");
-      name.append(leader ? createElement("b", displayName(leader)) : createElement("span", "no leader", "warning"));
-      row.append(createElement("td", role), name, createElement("td", token ?? ""));
-      runs.insertCell().colSpan = 3;
-      return [row, runs];
-    }));
-    drawMembers();
-  }
-  body.querySelectorAll(".runs").forEach((row, index) => {
-    row.hidden = !jobs[index].outcome;
-    row.cells[0].replaceChildren(...describeRuns(jobs[index]));
-  });
+  render($("leader-rows"), jobs.map((job) => {
+    const leader = job.leader ? createElement("b", displayName(job.leader)) : createElement("span", "no leader", "warning");
+    const row = createElement("tr", [job.role, leader, String(job.token ?? "")].map((cell) => createElement("td", cell)));
+    const runs = createElement("tr", Object.assign(createElement("td", describeRuns(job)), { colSpan: 3 }), "runs small soft");
+    runs.hidden = !job.outcome;
+    return [withKey(job.role, row), withKey(job.role, runs)];
+  }));
 }
 
 function describeRuns(job) {

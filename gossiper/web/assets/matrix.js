@@ -1,5 +1,21 @@
 // The liveness matrix.
 
+const CELL_LABELS = { ...LIVENESS_LABELS, suspect: "no reply", silent: "no data", self: "itself" };
+const CELL_PIXELS_MAX = 96, MAP_PIXELS_MIN = 160, VIEWS_AGE_SHOWN_SECONDS_MIN = 5;
+let selectedCell = null, viewsCollectedAt = null;
+
+function showViews(update) {
+  views = update?.views ?? {};
+  viewsCollectedAt = update?.time ?? null;
+  drawMap();
+}
+
+// A large cluster collects its views only every few minutes.
+function drawViewsAge() {
+  const age = now - (viewsCollectedAt ?? now);
+  render($("views-age"), observer && `collected by ${displayName(observer)}${age < VIEWS_AGE_SHOWN_SECONDS_MIN ? "" : ` ${formatDuration(age)} ago`}`);
+}
+
 function getLiveness(viewer, target) {
   if (viewer === target) return "self";
   if (viewer === observer) return members.find((member) => member.endpoint === target)?.liveness;
@@ -82,16 +98,16 @@ function showFindings(names) {
       return [state === "suspect" ? `${displayName(target)} is not replying to ${observersText}` : `${displayName(target)} is ${LIVENESS_LABELS[state]} according to ${observersText}`];
     });
   });
-  if (silent.length) lines.unshift(`No view from ${silent.slice(0, 3).map(displayName).join(", ")}${silent.length > 3 ? ` and ${silent.length - 3} more` : ""}`);
+  if (silent.length) lines.unshift(`No view from ${formatNames(silent)}`);
   const text = lines.length > 8 ? [...lines.slice(0, 7), `and ${lines.length - 7} more`] : lines;
-  $("findings").replaceChildren(...text.map((line) => createElement("li", line)));
+  render($("findings"), text.map((line) => withKey(line, createElement("li", line))));
 }
 
 function describeCell(x, y) {
   selectedCell = [x, y].map((index) => Math.max(0, Math.min(members.length - 1, index)));
   const endpoints = selectedCell.map((index) => members[index]?.endpoint), state = getLiveness(endpoints[1], endpoints[0]), [target, viewer] = endpoints.map(displayName);
-  $("cell").textContent = state === "self" ? viewer : state === "silent" ? `${viewer} did not report its view`
-    : state === "suspect" ? `${viewer} gets no reply from ${target}` : `${viewer} sees ${target} as ${CELL_LABELS[state]}`;
+  render($("cell"), state === "self" ? viewer : state === "silent" ? `${viewer} did not report its view`
+    : state === "suspect" ? `${viewer} gets no reply from ${target}` : `${viewer} sees ${target} as ${CELL_LABELS[state]}`);
 }
 for (const kind of ["pointermove", "pointerdown"]) $("map").addEventListener(kind, (event) => {
   const { label, top, size } = $("map").cells ?? {}, [x, y] = [event.offsetX - label, event.offsetY - top];

@@ -1,60 +1,70 @@
 // The list of members, and their explanations.
 
-function showMembers(update) {
-  members = update.members.sort((a, b) => compareNames(displayName(a.endpoint), displayName(b.endpoint)));
-  observer = update.observer;
-  document.title = $("cluster").textContent = `Cluster ${update.cluster}`;
-  drawMembers();
-}
+// These keys are displayed elsewhere or are only useful to programs.
+const HIDDEN_KEYS = /^(STATUS|LOAD|HEALTH|HOST_ID|INTERNAL_|RELEASE_VERSION|NET_VERSION|REMOV|PLACEMENT|REPLICA_|REPAIRS_|FILLED_|MISSED_|LEADERSHIP|JOB_RUNS|HANDLERS|antientropy\.)/;
+const LARGE_CLUSTER_MIN = 12, INLINE_EXPLANATIONS_MAX = 3, EXPLANATION_TIMEOUT_MS = 10000;
+// An explanation calls every member, so a large cluster refreshes it less often. A verdict alone rarely changes.
+const EXPLANATION_REFRESH_MS_MIN = 3000, EXPLANATION_REFRESH_MS_PER_MEMBER = 200, VERDICT_REFRESH_FACTOR = 5;
+const rows = new Map(), explanations = new WeakMap();
+const compareMembers = (a, b) => compareNames(displayName(a.endpoint), displayName(b.endpoint));
 
-function drawMembers() {
-  $("from").textContent = `${members.length} member${members.length === 1 ? "" : "s"}, as seen by ${displayName(observer)}`;
-  $("counts").replaceChildren(...Object.keys(LIVENESS_LABELS).flatMap((state) => {
+function showMembers(update) {
+  members = update.members.sort(compareMembers);
+  observer = update.observer;
+  document.title = `Cluster ${update.cluster}`;
+  render($("cluster"), phrase`Cluster ${update.cluster}`);
+  render($("from"), `${formatCount(members.length, "member")}, as seen by ${displayName(observer)}`);
+  for (const label of document.querySelectorAll(".observer")) render(label, `view of ${displayName(observer)}`);
+  render($("counts"), Object.keys(LIVENESS_LABELS).map((state) => {
     const count = members.filter((member) => member.liveness === state).length;
-    return count ? [createElement("span", `${count} ${LIVENESS_LABELS[state]}`, `count ${state}`), " \u00a0 "] : [];
+    return count > 0 && [withKey(state, createElement("span", `${count} ${LIVENESS_LABELS[state]}`, `count ${state}`)), " \u00a0 "];
   }));
-  $("filter").hidden = members.length < LARGE_CLUSTER_MIN;
-  $("members").classList.toggle("many", !$("filter").hidden);
-  const rank = (member) => ({ down: 0, suspect: 1, unknown: 2 })[member.liveness] ?? (!member.serving ? 3 : listLedRoles(member).length ? 4 : 5);
-  // In a small cluster, keep the order stable instead of listing unhealthy members and leaders first.
-  const sortedMembers = members.length < LARGE_CLUSTER_MIN ? members : [...members].sort((a, b) => rank(a) - rank(b) || compareNames(displayName(a.endpoint), displayName(b.endpoint)));
-  const endpoints = new Set(members.map((member) => member.endpoint)), first = members[0]?.values ?? {};
-  sharedKeys = new Set(Object.keys(first).filter((key) => members.length > 1 && members.every((member) => member.values[key] === first[key])));
-  for (const [endpoint, row] of rows) if (!endpoints.has(endpoint)) { row.remove(); rows.delete(endpoint); }
-  let downCount = 0;
-  sortedMembers.forEach((member, index) => {
-    const row = showMember(member);
-    if ($("members").children[index] !== row) $("members").insertBefore(row, $("members").children[index] ?? null);
-    loadExplanation(member, member.liveness === "down" && downCount++ < INLINE_EXPLANATIONS_MAX);
-  });
-  applyFilter();
+  $("no-values").hidden = update.has_values;
+  drawMembers();
   drawMap();
 }
 
-const listLedRoles = (member) => jobs.filter((job) => job.leader === member.endpoint).map((job) => job.role);
+function drawMembers() {
+  const known = new Set(members.map((member) => member.endpoint));
+  // A process of a local cluster needs its buttons even if no node reports it.
+  const unreported = Object.keys(nodes).filter((endpoint) => !known.has(endpoint)).map((endpoint) => ({ endpoint, serving: true, values: {} }));
+  const listed = [...members, ...unreported].sort(compareMembers), isLarge = listed.length >= LARGE_CLUSTER_MIN;
+  $("filter").hidden = !isLarge;
+  $("members").classList.toggle("many", isLarge && !CONTROL);
+  const rank = (member) => ({ down: 0, suspect: 1, unknown: 2 })[member.liveness] ?? (!member.serving ? 3 : listLedRoles(member).length ? 4 : 5);
+  // A long list starts with unhealthy members and leaders. Rows with buttons must not change places under the pointer.
+  if (isLarge && !CONTROL) listed.sort((a, b) => rank(a) - rank(b));
+  const first = members[0]?.values ?? {};
+  const sharedKeys = new Set(Object.keys(first).filter((key) => members.length > 1 && members.every((member) => member.values[key] === first[key])));
+  for (const endpoint of rows.keys()) if (!known.has(endpoint) && !nodes[endpoint]) rows.delete(endpoint);
+  arrange($("members"), listed.map((member) => drawMember(member, sharedKeys)));
+  loadExplanations();
+  applyFilter();
+}
 
-function showMember(member) {
-  let row = rows.get(member.endpoint);
-  if (!row) {
-    row = createElement("div");
-    const details = createElement("details");
-    details.append(createElement("summary"), createElement("pre"), createElement("dl"));
-    details.addEventListener("toggle", () => loadExplanation(members.find((other) => other.endpoint === member.endpoint)));
-    row.append(details, createElement("p", "", "why"), createElement("div", "", "buttons"));
-    rows.set(member.endpoint, row);
+function drawMember(member, sharedKeys) {
+  if (!rows.has(member.endpoint)) {
+    const details = createElement("details", ["summary", "pre", "dl"].map((tag) => createElement(tag)));
+    details.addEventListener("toggle", loadExplanations);
+    rows.set(member.endpoint, createElement("div", [details, createElement("p", "", "why"), createElement("div", "", "buttons")]));
   }
-  row.className = member.liveness;
-  const [summary, , list] = row.firstElementChild.children;
-  const values = Object.entries(member.values);
+  const row = rows.get(member.endpoint), [summary, , list] = row.firstChild.children, node = nodes[member.endpoint];
+  row.className = member.liveness ?? "";
+  const values = Object.entries(member.values), roles = listLedRoles(member);
   const visibleValues = values.filter(([key]) => !HIDDEN_KEYS.test(key) && !sharedKeys.has(key)).sort(([a], [b]) => (a < "a") - (b < "a"));
-  const state = member.status && member.status !== "NORMAL" ? `${LIVENESS_LABELS[member.liveness]}, ${member.status}` : LIVENESS_LABELS[member.liveness];
-  summary.replaceChildren(createElement("b", "", "name"), createElement("b", member.endpoint), createElement("span", state, "soft"));
-  const roles = listLedRoles(member);
-  if (roles.length) summary.append(Object.assign(createElement("span", "leader", "badge"), { title: `Leader of ${roles.join(", ")}` }));
-  if (!member.serving && member.liveness !== "down") summary.append(createElement("span", `not serving: ${member.reason || "no reason given"}`));
-  summary.append(createElement("span", visibleValues.map(([key, value]) => `${key.toLowerCase()} ${value}`).join(" · "), "says soft small"));
-  list.replaceChildren(...values.flatMap(([key, value]) => [createElement("dt", key), createElement("dd", value)]));
-  showButtons(member.endpoint);
+  const state = [LIVENESS_LABELS[member.liveness] ?? "no data", member.status !== "NORMAL" && member.status].filter(Boolean).join(", ");
+  const parts = {
+    name: createElement("b", node?.name, "name"),
+    endpoint: createElement("b", member.endpoint),
+    state: createElement("span", state, "soft"),
+    process: node && node.state !== "running" && createElement("span", node.state, "process"),
+    leader: roles.length > 0 && Object.assign(createElement("span", "leader", "badge"), { title: `Leader of ${roles.join(", ")}` }),
+    health: !member.serving && member.liveness !== "down" && createElement("span", phrase`not serving: ${member.reason || "no reason given"}`),
+    values: createElement("span", joinContent(visibleValues.map(([key, value]) => withKey(key, createElement("span", phrase`${key.toLowerCase()} ${value}`))), " · "), "says soft small"),
+  };
+  render(summary, Object.entries(parts).map(([key, part]) => part && withKey(key, part)));
+  render(list, values.map(([key, value]) => [withKey(key, createElement("dt", key)), withKey(key, createElement("dd", value))]));
+  showButtons(row.lastChild, node);
   return row;
 }
 
@@ -64,16 +74,31 @@ function applyFilter() {
 }
 $("filter").addEventListener("input", applyFilter);
 
-// The explanation is shown inline for members that are down, and for other members when their row is expanded.
-async function loadExplanation(member, showInline = false) {
-  const [details, text] = rows.get(member.endpoint).children;
-  const cacheKey = showInline || details.open ? `${member.liveness} ${member.generation}` : "";
-  if (explanationKeys.get(member.endpoint) === cacheKey) return;
-  explanationKeys.set(member.endpoint, cacheKey);
-  if (!cacheKey) return text.replaceChildren();
-  const response = await fetch(`${BASE}why?endpoint=${encodeURIComponent(member.endpoint)}`).catch(() => null);
-  if (!response?.ok) return explanationKeys.delete(member.endpoint);
-  const [, verdict, evidence] = (await response.text()).match(/^([^]*?)(?:\n(?=To remove|\n)([^]*))?$/);
-  details.children[1].textContent = evidence ?? "";
-  text.textContent = verdict.replaceAll("\n", " ");
+// The verdict is shown for the first members that are down. An expanded row also has the evidence, with its ages.
+function loadExplanations() {
+  const byEndpoint = new Map(members.map((member) => [member.endpoint, member]));
+  const inline = members.filter((member) => member.liveness === "down").slice(0, INLINE_EXPLANATIONS_MAX);
+  const refreshMs = Math.max(EXPLANATION_REFRESH_MS_MIN, EXPLANATION_REFRESH_MS_PER_MEMBER * members.length);
+  for (const [endpoint, row] of rows) {
+    const [details, verdict] = row.children, member = byEndpoint.get(endpoint);
+    const subject = member && (details.open || inline.includes(member)) ? `${observer} ${member.liveness} ${member.generation} ${nodes[endpoint]?.state}` : "";
+    const previous = explanations.get(row);
+    if (previous?.subject !== subject) render(verdict);
+    if (previous?.subject !== subject || previous.isOpen !== details.open) {
+      render(details.children[1]);
+      explanations.set(row, { subject, isOpen: details.open, dueAt: 0 });
+    }
+    if (subject && isCurrent && !document.hidden && performance.now() >= explanations.get(row).dueAt) loadExplanation(endpoint, row, refreshMs);
+  }
+}
+
+async function loadExplanation(endpoint, row, refreshMs) {
+  const request = Object.assign(explanations.get(row), { dueAt: Infinity }), [details, verdictElement] = row.children;
+  const text = await fetch(`${BASE}why?endpoint=${encodeURIComponent(endpoint)}`, { signal: AbortSignal.timeout(EXPLANATION_TIMEOUT_MS) })
+    .then((response) => response.ok ? response.text() : null).catch(() => null);
+  if (explanations.get(row) !== request) return;  // The member has changed meanwhile.
+  request.dueAt = performance.now() + refreshMs * (request.isOpen || !text ? 1 : VERDICT_REFRESH_FACTOR);
+  const [, verdict, evidence = ""] = (text ?? "No current explanation is available.").match(/^([^]*?)(?:\n(?=To remove|\n)([^]*))?$/);
+  render(verdictElement, verdict.replaceAll("\n", " "));
+  if (request.isOpen) render(details.children[1], evidence.split(/(?<=\n)/));
 }

@@ -1,43 +1,60 @@
 // The panel of repairs.
 
-function describeRepair(repair, now) {
-  const kind = repair.mode === "preview" ? "preview" : "repair", title = createElement("p");
-  if (repair.ended_at === null) title.append(createElement("b", `A ${kind} is running.`));
-  else title.append(`Last ${kind}, by ${repair.coordinator}: `, createElement("b", repair.state, repair.state === "completed" ? "" : "warning"), `, ${formatDuration(now - repair.ended_at)} ago.`);
-  // A repair that ended early has not counted all rows. nodetool applies the same rule.
-  const isIncomplete = repair.ended_at !== null && repair.state !== "completed";
-  const formatRows = (count) => !isIncomplete ? formatCount(count, "row") : count ? `at least ${formatCount(count, "row")}` : "an unknown number of rows";
-  const totals = createElement("p", `${formatRows(repair.rows_differing).replace(/^a/, "A")} differed (${formatBytes(repair.find_bytes)} to compare), ${formatRows(repair.rows_moved)} streamed (${formatBytes(repair.move_bytes)}).`);
-  if (repair.ended_at !== null) return [title, totals];
-  return [title, Object.assign(createElement("progress"), { value: repair.progress, ariaLabel: "Repair progress" }), totals];
+// The counts of a repair say nothing about the partitions that it has skipped, as a node does when it catches up.
+function describeScope(repair) {
+  const count = Math.ceil(repair.token_ratio * PARTITION_COUNT);
+  return repair.token_ratio < 1 ? ` of ${count < PARTITION_COUNT ? `${count} of ${PARTITION_COUNT} partitions` : "some tokens"}` : "";
 }
 
-function describeCoverage(ranges, now) {
-  const unrepairedCount = ranges.filter((range) => range.repaired_at === null).length;
-  if (unrepairedCount) return `No complete repair is known for ${unrepairedCount} of this node's ${formatCount(ranges.length, "range")}.`;
+function describeRepair(repair) {
+  const kind = repair.mode === "preview" ? "preview" : "repair", isRunning = repair.ended_at === null, coordinator = displayName(repair.coordinator);
+  const title = isRunning ? createElement("b", phrase`A ${kind}${describeScope(repair)} by ${coordinator} is running.`)
+    : phrase`Last ${kind}${describeScope(repair)}, by ${coordinator}: ${createElement("b", repair.state, repair.state === "completed" ? "" : "warning")}, ${formatDuration(now - repair.ended_at)} ago.`;
+  // A repair that ended early has not counted all rows. nodetool applies the same rule.
+  const isIncomplete = !isRunning && repair.state !== "completed";
+  const formatRows = (count) => !isIncomplete ? formatCount(count, "row") : count ? `at least ${formatCount(count, "row")}` : "an unknown number of rows";
+  const totals = phrase`${formatRows(repair.rows_differing).replace(/^a/, "A")} differed (${formatBytes(repair.find_bytes)} to compare), ${formatRows(repair.rows_moved)} streamed (${formatBytes(repair.move_bytes)}).`;
+  const progress = isRunning && Object.assign(createElement("progress"), { value: repair.progress, ariaLabel: "Repair progress" });
+  const restriction = repair.restricted && kind === "repair" && " It does not count as a repair of all replicas.";
+  return [createElement("p", [title, restriction]), progress, createElement("p", totals)];
+}
+
+function describeCoverage(ranges) {
+  const unrepairedCount = ranges.filter((range) => range.repaired_at === null).length, name = displayName(observer);
+  if (unrepairedCount) return `No complete repair is known for ${unrepairedCount} of the ${formatCount(ranges.length, "range")} of ${name}.`;
   const age = formatDuration(now - Math.min(...ranges.map((range) => range.repaired_at)));
-  return ranges.length === 1 ? `This node's range was repaired ${age} ago.` : `All ${ranges.length} ranges of this node were repaired, the oldest ${age} ago.`;
+  return ranges.length === 1 ? `The range of ${name} was repaired ${age} ago.` : `All ${ranges.length} ranges of ${name} were repaired, the oldest ${age} ago.`;
 }
 
 // A node knows only its own schedule.
-function describeSchedule(ranges, now) {
-  const scheduled = ranges.filter((range) => range.due_at !== null);
-  if (!scheduled.length) return "This node has no repair scheduled.";
+function describeSchedule(ranges) {
+  const scheduled = ranges.filter((range) => range.due_at !== null), name = displayName(observer);
+  if (!scheduled.length) return `${name} has no repair scheduled.`;
   const waiting = scheduled.filter((range) => range.waits_for.length), sentences = [];
   const dueAt = Math.min(...scheduled.filter((range) => !range.waits_for.length).map((range) => range.due_at));
-  if (waiting.length < scheduled.length) sentences.push(`Next repair by this node: ${dueAt <= now ? "now" : `in ${formatDuration(dueAt - now)}`}.`);
-  const downReplicas = [...new Set(waiting.flatMap((range) => range.waits_for))].map(displayName).sort(compareNames);
-  if (waiting.length) sentences.push(`The repair of ${formatCount(waiting.length, "range")} is waiting for ${downReplicas.join(", ")}.`);
+  if (waiting.length < scheduled.length) sentences.push(`Next repair by ${name}: ${dueAt <= now ? "now" : `in ${formatDuration(dueAt - now)}`}.`);
+  if (waiting.length) sentences.push(`The repair of ${formatCount(waiting.length, "range")} is waiting for ${formatNames(waiting.flatMap((range) => range.waits_for))}.`);
   return sentences.join(" ");
 }
 
-function showRepairs() {
-  $("repair").hidden = !repairs;
-  if (!repairs) return;
-  const now = Date.now() / 1000, { ranges } = repairs, stalledCount = ranges.filter((range) => range.stalled).length;
-  $("running").replaceChildren(...repairs.repairs.flatMap((repair) => describeRepair(repair, now)));
-  $("ranges").replaceChildren(createElement("p", describeSchedule(ranges, now)));
-  if (ranges.length) $("ranges").prepend(createElement("p", describeCoverage(ranges, now)));
-  if (stalledCount) $("ranges").append(createElement("p", `The repair of ${formatCount(stalledCount, "range")} has stalled.`, "warning"));
+// Returns the live members that were down or have missed a write since a range that they share with the observer was repaired.
+function listLaggingMembers() {
+  const isLagging = (holder) => (repairs?.ranges ?? []).some((range) => range.replicas?.includes(holder.endpoint) && (range.repaired_at ?? 0) < holder.lagged_at);
+  return (ring?.members ?? []).filter((holder) => holder.alive && isLagging(holder)).map((holder) => holder.endpoint);
 }
-setInterval(showRepairs, 5000);
+
+function drawRepairs() {
+  $("repair").hidden = !repairs && !CONTROL;
+  const lagging = listLaggingMembers(), ranges = repairs?.ranges ?? [];
+  render($("lagging"), lagging.length > 0 && `${formatNames(lagging)} may have missed writes, and ${lagging.length > 1 ? "need" : "needs"} a repair.`);
+  // The failure of the button's repair is obsolete once a later repair is known.
+  const failure = controls.repair_failure, isObsolete = failure && repairs?.repairs.some((repair) => (repair.ended_at ?? 0) > failure.time);
+  render($("repair-error"), failure && !isObsolete && [createTime(failure.time), " ", failure.message]);
+  render($("running"), repairs?.repairs.map(describeRepair));
+  const stalledCount = ranges.filter((range) => range.stalled).length, silent = ranges.flatMap((range) => range.not_asked ?? []);
+  render($("ranges"), !repairs ? createElement("p", "No data about repairs is available.") : [
+    createElement("p", ranges.length > 0 && describeCoverage(ranges)),
+    createElement("p", [describeSchedule(ranges), silent.length > 0 && ` Repairs by ${formatNames(silent)} may be missing.`]),
+    stalledCount > 0 && createElement("p", `The repair of ${formatCount(stalledCount, "range")} has stalled.`, "warning"),
+  ]);
+}

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import re
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from wsgiref.types import StartResponse, WSGIEnvironment
 
 import pytest
-from browser import open_in_browser
+from browser import expect_current, expect_stale, open_in_browser
 from job_periods import compute_long_interval
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Locator, Page, expect
 
+from gossiper import web
 from gossiper.testing import BlockingCluster
 from gossiper.web import WebPage
 from peerkit.http import WebListener
@@ -43,7 +45,7 @@ class Site:
                 self.disconnect.clear()
                 return
             else:
-                yield b"retry: 10\n" + chunk
+                yield chunk
 
 
 @pytest.fixture
@@ -169,7 +171,7 @@ def test_page_shows_the_last_run_the_next_run_and_the_delay_of_each_job(site: Si
     expect(healthy.locator(".warning")).to_have_count(0)
     report = site.observer.jobs()[1]
     shown_seconds = healthy.locator("time").evaluate_all("times => times.map(time => Date.parse(time.title) / 1000)")
-    assert shown_seconds == [int(time.timestamp()) for time in (report.started_at, report.next_run_at) if time]
+    assert shown_seconds == [int(date.timestamp()) for date in (report.started_at, report.next_run_at) if date]
 
 
 @pytest.mark.parametrize(
@@ -183,6 +185,7 @@ def test_page_shows_the_last_run_the_next_run_and_the_delay_of_each_job(site: Si
 )
 def test_page_shows_no_exact_count_for_an_incomplete_repair(site: Site, state: str, count: int, expected: str) -> None:
     repair = {"state": state, "mode": "repair", "ended_at": None if state == "streaming" else 1, "progress": 0.5}
+    repair["coordinator"] = site.observer.endpoint
     repair |= dict.fromkeys(("rows_differing", "rows_moved", "find_bytes", "move_bytes"), count)
     application = WebPage(site.cluster.start_node(), repairs=lambda: {"ranges": [], "repairs": [repair]})
     with closing(WebListener(application, "0")) as listener:
@@ -196,6 +199,169 @@ def test_page_beyond_the_limit_says_so_and_connects_later(site: Site) -> None:
     page, address = site.page, site.page.url
     page.route("**/live", lambda route: route.fulfill(status=503))
     page.goto(address)
-    expect(page.locator("#from")).to_contain_text("too many open pages")
+    expect(page.locator("#notice")).to_contain_text("too many open pages")
     page.unroute("**/live")
     expect(page.locator("#from")).to_contain_text("1 member", timeout=30_000)
+    expect_current(page)
+
+
+def find_row(page: Page, endpoint: str) -> Locator:
+    return page.locator("#members > div").filter(has=page.locator("summary").get_by_text(endpoint, exact=True))
+
+
+def test_long_key_and_long_reason_wrap_on_a_phone(site: Site) -> None:
+    page, key = site.page, "k" * 45
+    page.set_viewport_size({"width": 390, "height": 844})
+    site.observer.publish({key: "some value"})
+    site.observer.set_health(serving=False, reason="r" * 100)
+    page.locator("summary").click()
+    expect(page.locator("dd", has_text="some value")).to_be_visible()
+    expect(page.locator("summary")).to_contain_text("r" * 100)
+    for element in page.locator("dt, dd, summary > :visible").all():
+        box = element.bounding_box()
+        assert box is not None
+        assert box["x"] + box["width"] <= 390
+    assert page.locator("dd", has_text="some value").evaluate("element => element.clientWidth") > 100
+
+
+def test_explanation_of_a_member_that_is_down_has_current_ages(site: Site) -> None:
+    page, member = site.page, site.cluster.start_node()
+    row = find_row(page, member.endpoint)
+    expect(row).to_have_class("alive")
+    site.cluster.stop(member)
+    expect(row.locator(".why")).to_contain_text("DOWN")
+    since = re.compile(r"Since.*UTC, (.*)")
+    row.locator("summary").click()
+    expect(row.locator("pre")).to_contain_text(since)
+    first_age = since.findall(row.locator("pre").inner_text())[0]
+    expect(row.locator("pre")).to_contain_text(re.compile(rf"Since.*UTC, (?!{re.escape(first_age)})"))
+
+    page.route("**/why?*", lambda route: route.fulfill(status=503))
+    try:
+        row.locator("summary").dblclick()
+        expect(row.locator(".why")).to_contain_text("No current explanation")
+        expect(row.locator("pre")).to_be_empty()
+    finally:
+        page.unroute("**/why?*")
+
+
+def test_selected_text_survives_updates(site: Site) -> None:
+    page, member = site.page, site.cluster.start_node(metadata={"note": "copy me", "role": "web"})
+    row = find_row(page, member.endpoint)
+    row.locator("summary").click()
+    targets = [
+        row.locator("summary b").last,
+        row.locator(".says bdi", has_text="copy me"),
+        row.locator("dd", has_text="copy me"),
+        page.locator("#from"),
+        page.locator("#gaps b"),
+        page.locator("#leader-rows b"),
+        page.locator("#events li", has_text="joined").locator("b"),
+    ]
+    for number, target in enumerate(targets):
+        text = target.inner_text()
+        target.evaluate("({ firstChild: text }) => getSelection().setBaseAndExtent(text, 0, text, text.length)")
+        member.publish({f"a{number}": "a key before the selected one"})
+        expect(row.locator("dt", has_text=f"a{number}")).to_be_attached()
+        expect(page.locator("#events")).to_contain_text(f"published a{number}")
+        assert page.evaluate("getSelection().toString()") == text != ""
+
+
+@pytest.mark.parametrize("mark", ["\u202e", "\u2067", "\u2069\u202e"])
+def test_right_to_left_mark_stays_within_its_value(site: Site, mark: str) -> None:
+    page = site.page
+    page.set_viewport_size({"width": 1920, "height": 900})
+    site.observer.publish({"a": f"x{mark}", "b": "23 45"})
+    # The positions of the characters that follow the mark, in their logical order.
+    measure = """(element, mark) => {
+        const walker = document.createTreeWalker(element, NodeFilter.SHOW_TEXT), range = new Range(), positions = [];
+        for (let isAfter = false; walker.nextNode();) {
+            const node = walker.currentNode;
+            for (let index = 0; index < node.length; index++) {
+                range.setStart(node, index);
+                range.setEnd(node, index + 1);
+                const { top, left } = range.getBoundingClientRect();
+                if (isAfter && node.data[index] !== " ") positions.push([top, left]);
+                isAfter ||= node.data[index] === mark.at(-1);
+            }
+        }
+        return positions;
+    }"""
+    for element in page.locator(".says"), page.locator("#events li > span", has_text="published"):
+        expect(element).to_contain_text("23 45")
+        positions = element.evaluate(measure, mark)
+        assert positions == sorted(positions) != []
+
+
+def test_panels_name_their_node_and_the_detector_explains_phi(site: Site) -> None:
+    site.cluster.start_node(metadata={"role": "web"})
+    for panel in "members-section", "detector", "leaders", "events-section", "matrix":
+        expect(site.page.locator(f"#{panel} h2")).to_contain_text(site.observer.endpoint)
+    expect(site.page.locator("#phi")).to_be_visible()
+    expect(site.page.locator("#no-values")).to_be_hidden()
+
+
+def test_page_says_that_it_withholds_values(site: Site) -> None:
+    site.observer.publish({"database": "confidential"})
+
+    def mount(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        return site({key: environ[key] for key in environ if "peerkit" not in key}, start_response)
+
+    with closing(WebListener(mount, "0")) as listener:
+        site.page.goto(f"http://{listener.address}/")
+        expect(site.page.locator("#no-values")).to_be_visible()
+        expect(site.page.locator("main")).not_to_contain_text("confidential")
+        site.page.goto("about:blank")
+
+
+def test_member_that_has_stalled_or_stopped_is_not_shown_as_current(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(web, "_STALL_SECONDS", 0.5)
+    expect_current(site.page)
+    may_continue = threading.Event()
+
+    async def block() -> None:
+        may_continue.wait(60)
+
+    blocker = threading.Thread(target=site.observer._supervisor.loop.wait, args=(block,))
+    blocker.start()
+    try:
+        expect_stale(site.page, "stalled")
+    finally:
+        may_continue.set()
+        blocker.join()
+    expect_current(site.page)
+    site.cluster.stop(site.observer)
+    expect_stale(site.page, "out of date")
+
+
+def test_repair_panel_shows_its_scope_by_the_clock_of_the_node_and_withdraws_old_data(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(web, "_REPAIRS_REFRESH_SECONDS", 0.5)
+    monkeypatch.setattr(web, "_CACHE_GRACE_SECONDS", 1.0)
+    repair = {"state": "completed", "mode": "repair", "ended_at": time.time() - 7300, "token_ratio": 0.5}
+    repair |= dict.fromkeys(("rows_differing", "rows_moved", "find_bytes", "move_bytes"), 0) | {"coordinator": "a:1"}
+    ranges = [{"repaired_at": None, "due_at": None, "not_asked": ["b:1"]}]
+    is_responsive = threading.Event()
+    is_responsive.set()
+
+    def describe_repairs() -> object:
+        is_responsive.wait(60)
+        return {"ranges": ranges, "repairs": [repair]}
+
+    browser = site.page.context.browser
+    assert browser is not None
+    application = WebPage(site.observer, repairs=describe_repairs)
+    with closing(WebListener(application, "0")) as listener, browser.new_page() as page:
+        page.clock.set_fixed_time("2020-01-01")
+        page.goto(f"http://{listener.address}/")
+        expect(page.locator("#repair")).to_contain_text(
+            re.compile(r"128 of 256.*2 h ago.*b:1 may be missing", re.DOTALL)
+        )
+        is_responsive.clear()
+        try:
+            expect(page.locator("#repair")).to_be_hidden()
+        finally:
+            is_responsive.set()

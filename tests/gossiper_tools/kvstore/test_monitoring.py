@@ -138,6 +138,9 @@ class FakeNode:
         self.name, self.peers, self.is_running = name, f"{name}:7000", True
         self.received: list[object] = []
 
+    def is_ready(self) -> bool:
+        return True
+
     def kill(self) -> None:
         self.is_running = False
 

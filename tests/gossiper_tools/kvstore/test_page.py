@@ -98,7 +98,7 @@ def test_silence_of_a_paused_node_crosses_the_line_and_two_pauses_move_it(chromi
         open_in_browser(chromium, cluster["page"], viewport={"width": 1280, "height": 900}) as page,
     ):
         rows = page.locator("#gaps > div")
-        row = rows.filter(has_text="node1")  # The page itself comes from this node at first.
+        row = rows.filter(has=page.locator("b", has_text="node1"))  # The page itself comes from this node at first.
 
         def measure_line_seconds() -> float:
             return -float((row.locator("polyline").get_attribute("points") or "").split()[0].split(",")[1])
