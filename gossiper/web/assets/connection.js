@@ -10,7 +10,7 @@ function showStatus(connected, problem) {
   isCurrent = !problem;
   document.body.classList.toggle("stale", !isCurrent);
   document.body.classList.toggle("disconnected", !isConnected);
-  const age = currentAt === null ? "" : phrase` The dimmed data is out of date since ${createTime(currentAt)}.`;
+  const age = currentAt === null ? "" : phrase` The dimmed data is from ${createTime(currentAt)}, and may be out of date.`;
   render($("notice"), problem && [problem, age, !isConnected && " Reconnecting…"]);
   if (!observer) render($("from"));
   if (isChanged) drawControls();

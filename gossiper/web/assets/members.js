@@ -49,9 +49,14 @@ function drawMember(member, sharedKeys) {
     rows.set(member.endpoint, createElement("div", [details, createElement("p", "", "why"), createElement("div", "", "buttons")]));
   }
   const row = rows.get(member.endpoint), [summary, , list] = row.firstChild.children, node = nodes[member.endpoint];
-  row.className = member.liveness ?? "";
+  showButtons(row.lastChild, node);
   const values = Object.entries(member.values), roles = listLedRoles(member);
   const visibleValues = values.filter(([key]) => !HIDDEN_KEYS.test(key) && !sharedKeys.has(key)).sort(([a], [b]) => (a < "a") - (b < "a"));
+  // Rendering a thousand rows takes a third of a second, and an update usually changes one.
+  const inputs = JSON.stringify([member, node, roles, visibleValues]);
+  if (row.renderedInputs === inputs) return row;
+  row.renderedInputs = inputs;
+  row.className = member.liveness ?? "";
   const state = [LIVENESS_LABELS[member.liveness] ?? "no data", member.status !== "NORMAL" && member.status].filter(Boolean).join(", ");
   const parts = {
     name: createElement("b", node?.name, "name"),
@@ -64,7 +69,6 @@ function drawMember(member, sharedKeys) {
   };
   render(summary, Object.entries(parts).map(([key, part]) => part && withKey(key, part)));
   render(list, values.map(([key, value]) => [withKey(key, createElement("dt", key)), withKey(key, createElement("dd", value))]));
-  showButtons(row.lastChild, node);
   return row;
 }
 
