@@ -58,9 +58,10 @@ class ReverseProxy:
                 while not self.is_closed.is_set() and (data := read(65_536)):
                     if cut.is_set():
                         continue
-                    # A slow link delivers some lines per second, so its backlog grows although it is never silent.
+                    # A slow link takes seconds for each tick, so its backlog grows although it is never silent.
                     for line in data.splitlines(keepends=True):
-                        time.sleep(self.delay_seconds)
+                        if line.startswith(b"event: tick"):
+                            time.sleep(self.delay_seconds)
                         yield line
 
 
@@ -110,7 +111,7 @@ def test_page_reports_a_cut_of_the_network_and_catches_up_after_it(site: Site) -
 
 def test_page_reports_a_link_that_falls_behind(site: Site) -> None:
     expect_current(site.page)
-    site.proxy.delay_seconds = 1.5
+    site.proxy.delay_seconds = 4
     try:
         expect_stale(site.page, "not responding")
     finally:
