@@ -60,7 +60,7 @@ def test_three_hosts_share_a_secret_and_report_a_mismatch(guide: PageRunner, mon
             guide.run(command, retry=True)
 
         monkeypatch.delenv("GOSSIPER_SECRET_FILE")
-        guide.execute("(gossiper secret > other-secret)")
+        guide.execute("gossiper secret > other-secret")
         # The parentheses start a real process, whose output also has the warnings that pytest would capture.
         _, output = guide.execute("(kvstore get city --node 10.0.0.1:9042 --secret-file other-secret)")
         (line,) = output.splitlines()

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import DEFAULT, Mock, patch
 
 import pytest
 import sqlalchemy as sa
@@ -136,16 +136,16 @@ def create(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Create]:
 
 def start_together(start: Callable[[], object], constructor: Mock) -> set[str]:
     """Call ``start`` in six threads at the same time, and return the store names that ``constructor`` has received."""
-    constructor.reset_mock()
-    barrier = threading.Barrier(6, timeout=60)
+    names, barrier = set[str](), threading.Barrier(6, timeout=60)
 
-    def read_name(call: Any) -> str:
-        barrier.wait()
-        return f"{call.kwargs['store']}:{read_store_id(call.kwargs['system_table'], 'test')}"
+    def record_name(*_: object, store: str, system_table: Any, **__: object) -> object:
+        names.add(f"{store}:{read_store_id(system_table, 'test')}")
+        return DEFAULT
 
+    constructor.side_effect = record_name
     with ThreadPoolExecutor(barrier.parties) as pool:
         list(pool.map(lambda _: (barrier.wait(), start()), range(barrier.parties)))
-        return set(pool.map(read_name, constructor.call_args_list))
+    return names
 
 
 @pytest.fixture

@@ -102,18 +102,18 @@ DEFECTS: dict[str, tuple[Any, ...]] = {
     "the owners may change in a repair": ("false_completion", 21, (Placement, "describe_change", lambda *_: "")),
     "some owners are enough for a drop": (
         "early_drop",
-        1,
+        4,
         (Outcome, "list_settled", trust_absent_owners),
         *UNCHECKED_OWNERS,
     ),
     "an owner that has failed counts": (
         "early_drop",
-        1,
+        67,
         (Outcome, "list_settled", trust_failed_owners),
         *UNCHECKED_OWNERS,
     ),
     "merge may omit rows": ("early_drop", 1, (ScannedStore, "check_merged_rows", tolerate_absent_rows)),
-    "a drop may outlast its turn": ("lost_row", 12, (StoreAdapter, "scan", scan_during_drop), *UNCHECKED_OWNERS),
+    "a drop may outlast its turn": ("lost_row", 33, (StoreAdapter, "scan", scan_during_drop), *UNCHECKED_OWNERS),
     "only local partitions are covered": ("false_completion", 0, (Placement, "select", select_own_partitions)),
     "members outside the ring are overlooked": ("stray_left", 23, (strays, "find_members", find_no_members)),
     # A coordinator that has crashed also fails the check, which would hide the defect. These fail only their parts.
@@ -144,7 +144,7 @@ DISK_DEFECTS: dict[str, tuple[Any, ...]] = {
     "a node leaves without a handoff": ("early_leave", 3, (Departure, "hand_off", do_nothing)),
     "a node leaves while it is an owner": (
         "early_leave",
-        3,
+        153,
         (Departure, "_is_owner", lambda _: False),
     ),
 }
