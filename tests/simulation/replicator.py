@@ -16,7 +16,8 @@ The oracle reads the stores directly. These are its invariants:
 ``ready_too_soon``  A new store is not filled, nor ready without ``serve_stale``, unless it has every unexpired row that
                     all filled stores had at its start. This holds while one of those has kept its rows, and is
                     reachable or has only just ended. Beside an empty founder, it needs the rows of the second store.
-``lost_write``      A rollout that waits for readiness loses no write.
+``lost_write``      A rollout that waits for readiness loses no write, unless its last copy is in another store than the
+                    writer's, and that store has ``hand_over=False``.
 ``lost_at_stop``    After a clean stop, each unexpired row that its store had at the beginning is with another worker.
                     That worker is running, or had the row when its own stop began or when it crashed.
 ``blocked_repair``  Concurrent repairs of healthy stores complete, however long their scans take.
@@ -514,6 +515,11 @@ class ReplicatorSimulation:
             "no successor": all(other.ended_at < math.inf for other in successors),
             "out of time": lost and is_late and is_hindered,
         }
+        if not worker.store.hand_over:
+            # A push that arrives after a new store has copied this one is passed on only by a repair or a handover.
+            self._exempt.update(
+                set(lost).difference(*(other.writes for other in self._all_workers if other.store is worker.store))
+            )
         if exemption := next((name for name, applies in exemptions.items() if applies), None):
             self._record(f"exempt stop ({exemption})", worker.member.endpoint)
             return
