@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
@@ -140,3 +142,23 @@ async def test_silent_name_server_leaves_no_thread_that_blocks_the_exit(monkeypa
     may_reply.set()
     assert await resolve_endpoint(f"{NAME}:1") == ["fe80::1%3"]
     assert all(thread.daemon for thread in threads)
+
+
+LATE_CALLER = """
+import threading, grpc
+from peerkit.rpc.blocking_channel import open_blocking_channel
+def call():
+    threading.main_thread().join()
+    try:
+        open_blocking_channel("localhost:{port}", None, []).unary_unary("/a/Name")(b"", timeout=60)
+    except grpc.RpcError as error:
+        print(error.code().name)
+threading.Thread(target=call).start()
+"""
+
+
+@pytest.mark.slow
+def test_thread_that_outlives_the_main_thread_can_call_a_host_name(free_port: int) -> None:
+    command = [sys.executable, "-c", LATE_CALLER.format(port=free_port)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+    assert result.stdout.strip() == "UNAVAILABLE", result.stderr
