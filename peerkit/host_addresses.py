@@ -2,6 +2,9 @@
 
 gRPC has a DNS client of its own, which knows neither mDNS nor any other module of ``nsswitch.conf``. Choosing another
 would affect the application's channels too, so gRPC is given only IP addresses.
+
+While the name server fails or is slow, the last known addresses of a name are used, as in RFC 8767. Its outage would
+otherwise cut off peers that are still reachable.
 """
 
 from __future__ import annotations
@@ -11,7 +14,15 @@ import ipaddress
 import socket
 import threading
 from concurrent.futures import Future
-from typing import Any
+from contextlib import suppress
+from typing import Final
+
+#: How long a lookup is awaited if the name has known addresses. A reply that comes later serves the next caller.
+_REFRESH_SECONDS_MAX: Final = 1.0
+#: The maximum number of names whose addresses are kept. The names of peers that are gone would fill the memory.
+_KNOWN_HOSTS_MAX: Final = 4_096
+
+_known_addresses: Final[dict[str, list[str]]] = {}
 
 
 def is_ip_endpoint(endpoint: str) -> bool:
@@ -45,18 +56,37 @@ async def resolve_endpoint(endpoint: str) -> list[str]:
     host, _ = split_endpoint(endpoint)
     if is_ip_endpoint(endpoint):
         return [str(ipaddress.ip_address(host))]
-    result: Future[list[Any]] = Future()
+    result: Future[list[str]] = Future()
     result.set_running_or_notify_cancel()
 
     def look_up() -> None:
         try:
-            result.set_result(socket.getaddrinfo(host, None, socket.AF_UNSPEC, socket.SOCK_STREAM))
+            result.set_result(_refresh_addresses(host))
         except (OSError, ValueError) as error:
             result.set_exception(ValueError(f"DNS resolution failed for {host}: {error}"))
 
+    known = _known_addresses.get(host, [])
     # In the loop's executor, the lookups at a silent name server would block other work, a stop and the exit.
     threading.Thread(target=look_up, name="gossiper lookup", daemon=True).start()
-    return list(dict.fromkeys(_format_address(*address) for *_, address in await asyncio.wrap_future(result)))
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_REFRESH_SECONDS_MAX if known else None):
+            return await asyncio.wrap_future(result)
+    return known
+
+
+def _refresh_addresses(host: str) -> list[str]:
+    """Return the current addresses of ``host``, or its known ones if the name server fails."""
+    try:
+        entries = socket.getaddrinfo(host, None, socket.AF_UNSPEC, socket.SOCK_STREAM)
+    except socket.gaierror as error:
+        if error.errno == socket.EAI_AGAIN and (known := _known_addresses.get(host)):
+            return known
+        _known_addresses.pop(host, None)
+        raise
+    if len(_known_addresses) >= _KNOWN_HOSTS_MAX:
+        _known_addresses.clear()
+    addresses = _known_addresses[host] = list(dict.fromkeys(_format_address(*address) for *_, address in entries))
+    return addresses
 
 
 def _format_address(ip: str, _port: int, _flow: int = 0, interface: int = 0) -> str:

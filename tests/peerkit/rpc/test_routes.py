@@ -109,6 +109,34 @@ async def test_old_addresses_are_replaced_although_they_work(network: Network, c
     assert await call() == "127.0.0.3"
 
 
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_known_addresses_outlast_an_outage_of_the_name_server_but_not_their_name(
+    network: Network, call: Call, monkeypatch: Any, *, is_silent: bool
+) -> None:
+    monkeypatch.setattr(routes, "_ADDRESS_SECONDS_MAX", 0.2)
+    await network.serve("127.0.0.2")
+    network.addresses = ["127.0.0.2"]
+    assert await call() == "127.0.0.2"
+    may_reply, code = threading.Event(), socket.EAI_AGAIN
+
+    def fail(*_: object) -> None:
+        if is_silent:
+            may_reply.wait(120)
+        raise socket.gaierror(code, "no answer")
+
+    monkeypatch.setattr(socket, "getaddrinfo", fail)
+    await asyncio.sleep(0.25)
+    try:
+        assert await call() == "127.0.0.2"
+    finally:
+        may_reply.set()
+    code = socket.EAI_NONAME
+    await asyncio.sleep(0.25)
+    with pytest.raises(grpc.RpcError) as caught:
+        await call()
+    assert "DNS" in (caught.value.details() or "")
+
+
 async def test_call_moves_away_from_servers_that_are_stopping(network: Network, call: Call) -> None:
     network.addresses = ["127.0.0.4", "127.0.0.2", "127.0.0.3"]
     await network.serve(*network.addresses)
