@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -69,3 +69,38 @@ async def test_scan_survives_a_slow_link_and_fails_on_a_dead_one(
             slow, dead = await asyncio.gather(count_rows(float("inf")), count_rows(VALUE_BYTES), return_exceptions=True)
     assert slow == ROW_COUNT
     assert isinstance(dead, KvStoreError)
+
+
+@pytest.mark.slow
+async def test_scan_does_not_wait_for_a_round_trip_after_each_message(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The link drops all that the client sends once rows are arriving, so no update of the window gets through."""
+    row_count, received_bytes = 30, 0
+
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_from_client: bool) -> None:
+        nonlocal received_bytes
+        with suppress(ConnectionError), closing(writer):
+            while data := await reader.read(4096):
+                if not is_from_client:
+                    received_bytes += len(data)
+                if not is_from_client or received_bytes < VALUE_BYTES:
+                    writer.write(data)
+
+    async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        node_reader, node_writer = await asyncio.open_connection(*node.addresses.clients.rsplit(":", 1))
+        tasks.create_task(forward(reader, node_writer, is_from_client=True))
+        tasks.create_task(forward(node_reader, writer, is_from_client=False))
+
+    async with InProcessNodes(tmp_path, capsys) as nodes:
+        (node,) = await nodes.start_cluster("1")
+        async with create_client(node) as client:
+            for number in range(row_count):
+                await client.put(b"%d" % number, bytes(VALUE_BYTES))
+        async with (
+            asyncio.timeout(60),
+            await asyncio.start_server(connect, "127.0.0.1", 0) as server,
+            asyncio.TaskGroup() as tasks,
+            AsyncKeyValueClient(f"127.0.0.1:{server.sockets[0].getsockname()[1]}") as client,
+        ):
+            assert len([row async for row in client.scan()]) == row_count
