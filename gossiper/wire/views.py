@@ -22,6 +22,7 @@ def encode_view_reply(sender: gossip_pb2.Sender, reply: ViewReply) -> gossip_pb2
         sender=sender,
         opinion=None if reply.opinion is None else _encode_opinion(reply.opinion),
         not_alive=(gossip_pb2.MemberLiveness(endpoint=name, liveness=liveness) for name, liveness in reply.not_alive),
+        member_hashes=reply.member_hashes,
     )
 
 
@@ -42,10 +43,13 @@ def decode_view_reply(sender: Sender, wire: gossip_pb2.ViewReply) -> ViewReply:
     """Decode and validate the reply that ``sender`` sent."""
     if len(wire.not_alive) > limits.ENDPOINTS_MAX:
         reject("too_large", f"a view has {len(wire.not_alive)} members, but the limit is {limits.ENDPOINTS_MAX}")
+    if len(wire.member_hashes) % limits.MEMBER_HASH_BYTES:
+        reject("invalid_field", f"a view has incomplete member hashes of {len(wire.member_hashes)} bytes")
     return ViewReply(
         sender,
         _decode_opinion(sender.endpoint, wire.opinion) if wire.HasField("opinion") else None,
         tuple((check_endpoint(member.endpoint), _decode_liveness(member.liveness)) for member in wire.not_alive),
+        wire.member_hashes,
     )
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import zlib
 from typing import Final
 
 from gossiper.core.detection.base import FailureDetection
 from gossiper.core.model.member import NEVER, Member
 from gossiper.core.model.messages import Liveness, Opinion, ViewReply, ViewRequest
 from gossiper.core.state.cluster import ClusterState
+from gossiper.limits import MEMBER_HASH_BYTES
 
 #: The number of suspicion timeouts for which a member is listed as unresponsive after this node's last failed probe.
 UNRESPONSIVE_TIMEOUTS: Final = 2
@@ -19,7 +21,13 @@ def build_view_reply(state: ClusterState, detection: FailureDetection, request: 
     """Return the reply to ``request``."""
     if request.endpoint:
         return ViewReply(state.sender, opinion=build_opinion(state, detection, request.endpoint))
-    return ViewReply(state.sender, not_alive=tuple(find_non_live_members(state, detection).items()))
+    not_alive = tuple(find_non_live_members(state, detection).items())
+    return ViewReply(state.sender, not_alive=not_alive, member_hashes=b"".join(hash_members(state)))
+
+
+def hash_members(state: ClusterState) -> dict[bytes, str]:
+    """Return the endpoints that this node knows, by the hashes that stand for them in a view."""
+    return {zlib.crc32(member.endpoint.encode()).to_bytes(MEMBER_HASH_BYTES): member.endpoint for member in state.table}
 
 
 def is_outdated(state: ClusterState, detection: FailureDetection, member: Member, seen_at: float) -> bool:

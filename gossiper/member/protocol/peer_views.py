@@ -6,16 +6,16 @@ Every result has an entry for each peer that was asked. One that fails or is too
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from gossiper.core.detection.opinions import find_non_live_members
+from gossiper.core.detection.opinions import find_non_live_members, hash_members
 from gossiper.core.model.endpoints import canonical_endpoint
 from gossiper.core.model.messages import EchoReply, EchoRequest, Liveness, Opinion, ViewReply, ViewRequest
 from gossiper.errors import TransportError
 from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
 from gossiper.explain.explanation import GOSSIP_ENDED_REASON, Explanation, ProbeResult
-from gossiper.limits import PHI_REQUESTS_MAX, VIEW_REQUESTS_IN_FLIGHT_MAX
+from gossiper.limits import MEMBER_HASH_BYTES, PHI_REQUESTS_MAX, VIEW_REQUESTS_IN_FLIGHT_MAX
 from gossiper.member.protocol.reports import FailureDetectorReport, build_failure_detector_report
 from gossiper.member.protocol.runner import ProtocolRunner
 
@@ -79,9 +79,18 @@ async def collect_views(runner: ProtocolRunner, timeout_seconds: float) -> dict[
     """Return the members that this node and each live peer do not consider alive, or None if a peer did not reply."""
     engine = runner.engine
     local_view = find_non_live_members(engine.state, engine.detection)
+    endpoints = hash_members(engine.state)
     replies = await _ask_live_peers(runner, "", timeout_seconds)
-    views = {peer: None if reply is None else dict(reply.not_alive) for peer, reply in replies.items()}
+    views = {peer: None if reply is None else _read_view(reply, endpoints) for peer, reply in replies.items()}
     return {engine.state.endpoint: local_view, **views}
+
+
+def _read_view(reply: ViewReply, endpoints: Mapping[bytes, str]) -> dict[str, Liveness]:
+    """Return the members that a peer does not consider alive, including any of ``endpoints`` that it does not know."""
+    hashes = reply.member_hashes
+    known = {hashes[start : start + MEMBER_HASH_BYTES] for start in range(0, len(hashes), MEMBER_HASH_BYTES)}
+    unknown = endpoints.keys() - known if known else ()  # A node of 0.4.0 does not list its members.
+    return {endpoints[key]: Liveness.UNKNOWN for key in unknown} | dict(reply.not_alive)
 
 
 async def collect_phi_report(runner: ProtocolRunner, timeout_seconds: float) -> FailureDetectorReport:

@@ -19,7 +19,9 @@ function drawViewsAge() {
 function getLiveness(viewer, target) {
   if (viewer === target) return "self";
   if (viewer === observer) return members.find((member) => member.endpoint === target)?.liveness;
-  return views[viewer] ? views[viewer][target] ?? "alive" : "silent";
+  // The views omit the members that are alive, and also one that has joined since they were collected.
+  const isCovered = target in views || views[observer]?.[target];
+  return views[viewer] && isCovered ? views[viewer][target] ?? "alive" : "silent";
 }
 
 function shortNames(names) {
@@ -106,7 +108,7 @@ function showFindings(names) {
 function describeCell(x, y) {
   selectedCell = [x, y].map((index) => Math.max(0, Math.min(members.length - 1, index)));
   const endpoints = selectedCell.map((index) => members[index]?.endpoint), state = getLiveness(endpoints[1], endpoints[0]), [target, viewer] = endpoints.map(displayName);
-  render($("cell"), state === "self" ? viewer : state === "silent" ? `${viewer} did not report its view`
+  render($("cell"), state === "self" ? viewer : state === "silent" ? `${viewer} has not reported on ${target}`
     : state === "suspect" ? `${viewer} gets no reply from ${target}` : `${viewer} sees ${target} as ${CELL_LABELS[state]}`);
 }
 for (const kind of ["pointermove", "pointerdown"]) $("map").addEventListener(kind, (event) => {

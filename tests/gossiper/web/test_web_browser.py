@@ -97,6 +97,22 @@ def test_matrix_shows_its_findings_above_the_partitions_on_a_laptop(site: Site) 
         page.goto("about:blank")
 
 
+def test_matrix_has_no_data_on_a_member_that_joined_after_the_views_were_collected(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.cluster.start_node()
+    canvas, cell = site.page.locator("#map"), site.page.locator("#cell")
+    expect(site.page.locator("#counts")).to_contain_text("2 alive")
+    canvas.press("ArrowDown")
+    expect(cell).to_contain_text("as alive")
+    monkeypatch.setattr(web, "_VIEWS_REFRESH_SECONDS_MIN", 3_600.0)
+    site.cluster.start_node()
+    expect(site.page.locator("#counts")).to_contain_text("3 alive")
+    canvas.press("ArrowRight")
+    canvas.press("ArrowRight")
+    expect(cell).to_contain_text("not reported")
+
+
 def test_events_survive_a_reload_and_a_reconnection_without_duplicates(site: Site) -> None:
     page, address = site.page, site.page.url
     broadcasts = page.locator("#events li > span", has_text="broadcast")

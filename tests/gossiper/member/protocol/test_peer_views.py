@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 from certificates import Authority
-from members import Members, cluster_of
+from members import DROP_FAULT, Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig
+from gossiper.core.detection import opinions as opinions_module
 from gossiper.core.model.messages import Liveness
 from gossiper.member.protocol import outbound, peer_views
-from gossiper.testing import Crossing
+from gossiper.testing import Crossing, Fault
 
 
 async def get_verdicts(member: AsyncGossiper, endpoint: str) -> dict[str, Liveness | None]:
@@ -53,6 +54,28 @@ async def test_views_report_suspected_and_down_members_and_silent_peers(cluster:
         c.endpoint: None,
         d.endpoint: crashed | {b.endpoint: Liveness.SUSPECT},
     }
+
+
+@cluster_of(2)
+async def test_member_that_a_peer_has_never_learned_of_is_unknown_in_its_view(
+    cluster: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = cluster.nodes
+
+    def keep_updates_from_b(message: Crossing) -> Fault | None:
+        is_allowed = message.method == "view_request" or b.endpoint not in {message.origin, message.destination}
+        return None if is_allowed else DROP_FAULT
+
+    cluster.network.faults = keep_updates_from_b
+    c = await cluster.start_node()
+    await cluster.wait_until(lambda: len(a.members()) == 3)
+    assert len(b.members()) == 2
+    views = await peer_views.collect_views(a._runner, 1.0)
+    assert views[b.endpoint] == {c.endpoint: Liveness.UNKNOWN}
+    assert c.endpoint not in (views[a.endpoint] or ())
+
+    monkeypatch.setattr(opinions_module, "hash_members", lambda _state: {})  # As in a reply of 0.4.0.
+    assert (await peer_views.collect_views(a._runner, 1.0))[b.endpoint] == {}
 
 
 @cluster_of(4)
