@@ -623,3 +623,15 @@ async def test_both_sides_of_a_handoff_count_each_row_once(cluster: ShardedClust
     await cluster.start(2)
     await cluster.settle()
     assert cluster[1].status().rows_streamed == cluster[2].status().rows_streamed == cluster.stores[2].row_count > 0
+
+
+@pytest.mark.slow
+@in_cluster
+async def test_removed_member_is_forgotten_among_those_that_lagged(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(4)
+    host_id, exchange = cluster.host_id(4), cluster[1]._exchange
+    await cluster.kill(4)
+    await asyncio.sleep(40)
+    assert host_id in exchange.lagged_at
+    await cluster[1].remove(host_id)
+    await cluster.wait_until(lambda: host_id not in exchange.lagged_at)
