@@ -11,6 +11,7 @@ An optional fourth file is the deny list (see :mod:`peerkit.tls.deny_list`).
 from __future__ import annotations
 
 import codecs
+import re
 
 import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 
@@ -330,8 +331,8 @@ def _load_files(directory: Path, roles: RoleMap) -> _Files:
             contents[name] = (directory / name).read_bytes().replace(codecs.BOM_UTF8, b"")
         except OSError as error:
             raise TlsError(f"cannot read {directory / name}: {error.strerror}; create it with `gossiper tls`") from None
-        if b"-----BEGIN" not in contents[name]:
-            raise TlsError(f"{directory / name} is not in PEM format, or is saved as UTF-16; save it as ASCII text")
+        if not re.search(rb"-----BEGIN[^\r\n]*\r?\n", contents[name]):
+            raise TlsError(f"{directory / name} has no PEM block; save it as ASCII text, with LF or CRLF line ends")
     if b"ENCRYPTED" in contents[KEY_FILE]:
         raise TlsError(f"{directory / KEY_FILE} is encrypted, which gRPC does not support; use `openssl pkey` on it")
     material = KeyMaterial(contents[KEY_FILE], contents[CERTIFICATE_FILE], contents[CA_FILE])

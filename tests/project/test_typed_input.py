@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import codecs
 import os
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from commands import run_nodetool
@@ -16,6 +16,8 @@ from antientropy import ConfigError as RepairConfigError
 from gossiper import AsyncGossiper, ConfigError, GossipConfig, Gossiper
 from gossiper.cli.main import main
 from gossiper.seeds import Seeds
+from gossiper_tools.kvstore import KvStoreError
+from gossiper_tools.kvstore.backup import write_backup
 from gossiper_tools.kvstore.config import load_config
 from peerkit.settings import SettingsError
 
@@ -68,11 +70,20 @@ def test_mistake_in_a_seed_is_named(seeds: str, word: str) -> None:
         GossipConfig.local(seeds=(seeds,))
 
 
+@pytest.mark.parametrize(("encoding", "line_end"), [("utf-16", "\r\n"), ("ascii", "\r")])
+def test_certificate_that_openssl_cannot_read_is_named(tmp_path: Path, encoding: str, line_end: str) -> None:
+    authority, path = f"--authority={tmp_path}", tmp_path / "127.0.0.1" / "tls.crt"
+    assert main(["tls", "init", "shop", authority]) == main(["tls", "node", "127.0.0.1", authority]) == 0
+    path.write_text(path.read_text(), encoding, newline=line_end)
+    with pytest.raises(ConfigError, match=r"tls\.crt.*ASCII"):
+        AsyncGossiper("shop", tls=path.parent)
+
+
 async def test_certificates_with_a_byte_order_mark_work(tmp_path: Path) -> None:
     authority, tls = f"--authority={tmp_path}", tmp_path / "127.0.0.1"
     assert main(["tls", "init", "shop", authority]) == main(["tls", "node", "127.0.0.1", authority]) == 0
     for file in tls.iterdir():
-        file.write_bytes(codecs.BOM_UTF8 + file.read_bytes().replace(b"\n", b"\r\n"))
+        file.write_text(file.read_text(), "utf-8-sig", newline="\r\n")
     settings: dict[str, Any] = {"listen": "127.0.0.1:0", "tls": tls, "interval_seconds": 0.1}
     async with (
         AsyncGossiper("shop", **settings) as first,
@@ -86,3 +97,9 @@ async def test_argument_that_is_not_utf8_is_a_usage_error(capsys: pytest.Capture
     async with AsyncGossiper(GossipConfig.local()) as member:
         result = await run_nodetool(capsys, "-h", member.endpoint, "why", os.fsdecode(b"m\xfcller"))
     result.assert_error(2, "not valid UTF-8")
+
+
+@pytest.mark.parametrize(("name", "word"), [("monday.gz\r", "control character"), ('"monday.gz"', "quotes")])
+def test_backup_to_a_mistyped_path_is_rejected(name: str, word: str) -> None:
+    with pytest.raises(KvStoreError, match=word):
+        write_backup(Mock(), Path(name), Mock())

@@ -28,6 +28,7 @@ function describeCoverage(ranges) {
 
 // A node knows only its own schedule.
 function describeSchedule(ranges) {
+  if (repairs?.is_paused) return "An operator has paused the automatic repairs.";
   const scheduled = ranges.filter((range) => range.due_at !== null), name = displayName(observer);
   if (!scheduled.length) return `${name} has no repair scheduled.`;
   const waiting = scheduled.filter((range) => range.waits_for.length), sentences = [];

@@ -145,7 +145,7 @@ class Identity:
             # A later start may reach no peer that knows of the removal.
             if host_id in stored.members and known.is_removed(stored.members[host_id]):
                 await self._ring.save_own_removal(stored, stored.members[host_id])
-            if error := self._find_conflicting_reply(reports):
+            if error := self._find_conflicting_reply(reports) or self._find_other_location(known):
                 await self._reject(ClusterError(error), known)
             if error := self._find_removal(stored, known):
                 await self._reject(RemovedError(error), known)
@@ -224,6 +224,19 @@ class Identity:
             return None
         return known.members.get(known.host_ids.get(self.target, self.target))
 
+    def _find_other_location(self, known: Roster) -> str:
+        """Return an error if this node is to replace one in another data center or rack."""
+        old, config = self._find_target(known), self._gossiper.config
+        if old is None or self._gossiper.host_id in known.members:
+            return ""
+        if (old.datacenter, old.rack) == (config.datacenter, config.rack):
+            return ""
+        return (
+            f"cannot replace {self.target}: it is in the data center {old.datacenter!r} and the rack {old.rack!r}, but "
+            f"this node is in {config.datacenter!r} and {config.rack!r}; give this node the same ones, or remove that "
+            "member and join as a new node"
+        )
+
     def _find_replacement_obstacle(self, known: Roster, reports: list[_Report]) -> str:
         """Return the reason why this node cannot replace its target now, or an empty string."""
         if self.target is None or self._gossiper.host_id in known.members:
@@ -234,11 +247,6 @@ class Identity:
             reason = "no member replies, and a replacement never starts a cluster; add a running member to the seeds"
         elif old is None:
             reason = "it is not a member; check nodetool status, or join as a new node"
-        elif (old.datacenter, old.rack) != (self._gossiper.config.datacenter, self._gossiper.config.rack):
-            reason = (
-                f"it is in the data center {old.datacenter!r} and the rack {old.rack!r}; give this node the same ones, "
-                "or remove that member and join as a new node"
-            )
         elif not self._is_silent(old) or self._find_live_endpoints(old.host_id, known, reports):
             reason = f"{old.endpoint} is alive; stop it first"
         elif self._needs_majority and reached_count < count_majority(len(known.members)):

@@ -173,6 +173,7 @@ def test_non_string_values_are_stored_as_json(tmp_path: Path) -> None:
         (b"city;Paris", "convert CSV"),
         (b'{"key": "M\xfcnchen", "value": ""}', "not UTF-8"),
         (b'{"key": "x", "value": "", "deleted": 1}', "true or false, got 1"),
+        (b'{"key": "x", "value": "", "Deleted": true}', "must be spelled"),
         (b'{"key": null, "value": ""}', "string or a number, got null"),
         (b'{"key": "x", "key": "y", "value": ""}', "twice"),
         (b'{"key": "x", "key_base64": "eQ==", "value": ""}', "exactly one"),

@@ -209,7 +209,7 @@ async def test_member_is_not_replaced_from_another_place(nodes: Machines, settin
     await create_cluster(nodes, 3)
     await nodes.stop(3)
     place: dict[str, Any] = {setting: "East"}
-    with pytest.raises(ClusterError, match="give this node the same"):
+    with pytest.raises(ClusterError, match=r"this node is in .*East"):
         await nodes.start(4, replace=nodes.machine(3).host_id, **place)
 
 

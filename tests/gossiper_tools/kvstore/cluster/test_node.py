@@ -635,3 +635,13 @@ async def test_removed_member_is_forgotten_among_those_that_lagged(cluster: Shar
     assert host_id in exchange.lagged_at
     await cluster[1].remove(host_id)
     await cluster.wait_until(lambda: host_id not in exchange.lagged_at)
+
+
+@pytest.mark.slow
+@in_cluster
+async def test_restarted_node_counts_every_member_among_those_that_may_have_lagged(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(2)
+    assert not cluster[1]._exchange.lagged_at
+    await cluster.kill(1)
+    await cluster.start(1)
+    await cluster.wait_until(lambda: len(cluster[1]._exchange.lagged_at) == 2)
