@@ -63,6 +63,7 @@ from typing import Final
 
 from antientropy import AsyncReplicator, RepairError, RepairState
 from antientropy.gossip import build_gossip_key
+from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX
 from antientropy.repair.rpc.memory import ServicerHandler
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replicator.core.repair_status import RepairStatus
@@ -89,6 +90,7 @@ _REPAIR_INTERVAL_SECONDS: Final = 86_400.0
 _QUIET_SECONDS: Final = 45.0
 _STORES_MAX: Final = 4
 _CLOCK_OFFSET_SECONDS_MAX: Final = 40
+_EXPIRY_SECONDS_MAX: Final = 200
 #: How long a new store must wait for a filled one, by how that has ended.
 _WAIT_SECONDS: Final = {"stop": 15.0, "crash": 120.0}
 #: The time in which gossip shows a start or a mark to all members.
@@ -247,7 +249,7 @@ class ReplicatorSimulation:
             self._only_seed = self._random.choice(["127.0.0.1:7000", "127.0.0.2:7000"])
         elif scenario == self._stop_without_waiting:
             self._hand_over_share = self._hand_over_share or 1
-        ends = [_get_time() + self._random.uniform(0, 200) for _ in range(expiring_count)]
+        ends = [_get_time() + self._random.uniform(0, _EXPIRY_SECONDS_MAX) for _ in range(expiring_count)]
         expiring_rows: list[Row] = [(f"expiring {end}", 1, str(end)) for end in ends]
         self._written.update(expiring_rows)
         self._exempt.update(expiring_rows)
@@ -549,6 +551,10 @@ class ReplicatorSimulation:
 
     async def _converge(self) -> None:
         backoff_seconds = min(max(map(self._read_backoff_seconds, self._workers)), _BACKOFF_SECONDS_MAX)
+        offsets = [store.clock_offset_seconds for store in self._list_stores()]
+        if max(offsets) - min(offsets) > CLOCK_AHEAD_SECONDS_MAX:
+            # Rows that have expired only on the receiver fail its copies. It retries after the last one has expired.
+            backoff_seconds += 2 * _EXPIRY_SECONDS_MAX
         await self._wait_until(lambda: not self._list_problems(), self._compute_settle_seconds() + backoff_seconds, 0.5)
 
     async def _wait_until(self, condition: Callable[[], bool], seconds: float, poll_seconds: float) -> None:
