@@ -13,8 +13,8 @@ from importlib import resources
 from pathlib import Path
 
 import antientropy.repair.metrics as antientropy
+import antientropy.sharding.metrics as kvstore
 import gossiper.metrics as gossiper
-import gossiper_tools.kvstore.metrics as kvstore
 from gossiper.core.state.liveness import TRANSITIONS
 from scripts.liveness_diagram import render_diagram
 

@@ -122,11 +122,11 @@ TARGETS: Final = {
         "antientropy/replicas/scanned_store.py",
         "antientropy/replicas/test_scanned.py antientropy/replicator/test_replicator.py",
     ),
-    "roster": ("gossiper_tools/kvstore/cluster/core/roster.py", "gossiper_tools/kvstore/cluster/core/test_roster.py"),
-    "quorum": ("gossiper_tools/kvstore/cluster/core/quorum.py", "gossiper_tools/kvstore/cluster/core/test_quorum.py"),
+    "roster": ("antientropy/sharding/core/roster.py", "antientropy/sharding/core/test_roster.py"),
+    "quorum": ("antientropy/sharding/core/quorum.py", "antientropy/sharding/core/test_quorum.py"),
     "placement": (
-        "gossiper_tools/kvstore/cluster/core/placement.py",
-        "gossiper_tools/kvstore/cluster/core/test_placement.py",
+        "antientropy/sharding/core/placement.py",
+        "antientropy/sharding/core/test_placement.py",
     ),
     "watermarks": ("antientropy/replicas/watermarks.py", "antientropy/replicas/test_watermarks.py"),
     "maintenance": (

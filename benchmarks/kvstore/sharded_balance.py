@@ -13,9 +13,9 @@ from random import Random
 from typing import Final
 
 from antientropy.core.tokens import PARTITIONS
+from antientropy.sharding.core.placement import Candidate, assign_owners
 from benchmarks.support.common import Json, create_parser, format_table, parse_numbers, print_result
 from benchmarks.support.sharded_cluster import REPLICATION_FACTOR, generate_host_id
-from gossiper_tools.kvstore.cluster.core.placement import Candidate, assign_owners
 
 RACKS: Final = 3
 

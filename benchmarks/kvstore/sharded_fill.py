@@ -25,10 +25,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from antientropy import LmdbRowStore, SchedulerSettings
+from antientropy.sharding.node import ShardedNode
 from benchmarks.support.common import Json, create_parser, format_table, log_progress, print_result
 from benchmarks.support.rows import KEY_BYTES, VALUE_BYTES, create_stores
 from gossiper import AsyncGossiper, GossipConfig
-from gossiper_tools.kvstore.cluster.node import ShardedNode
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 STEP_SECONDS_MAX: Final = 6 * 3600.0

@@ -18,10 +18,10 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from antientropy.sharding.core.placement import assign_owners
 from benchmarks.kvstore.sharded_balance import generate_members
 from benchmarks.support.common import Json, create_parser, format_table, log_progress, print_result
 from benchmarks.support.sharded_cluster import REPLICATION_FACTOR, Cluster
-from gossiper_tools.kvstore.cluster.core.placement import assign_owners
 
 #: The number of nodes before, the number of nodes that join, and the number of racks.
 CASES: Final = ((3, 3, 1), (6, 1, 1), (6, 1, 3))

@@ -19,10 +19,10 @@ from random import Random
 from typing import Final
 
 from antientropy import RepairOptions, RepairState
+from antientropy.sharding.core.versions import version_at
 from benchmarks.support.common import Json, create_parser, format_table, log_progress, print_result
 from benchmarks.support.rows import build_row
 from benchmarks.support.sharded_cluster import Cluster
-from gossiper_tools.kvstore.cluster.core.versions import version_at
 
 NODES: Final = 6
 

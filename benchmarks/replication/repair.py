@@ -43,10 +43,10 @@ from antientropy import (
     Row,
     TokenRange,
 )
+from antientropy.sharding.core.versions import version_at, version_to_seconds
 from benchmarks.support.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
 from benchmarks.support.relay import Relay
 from benchmarks.support.rows import KEY_BYTES, VALUE_BYTES, build_changes, build_row, create_stores
-from gossiper_tools.kvstore.cluster.core.versions import version_at, version_to_seconds
 
 KINDS: Final = ("missing", "updated")
 RUNS: Final = 5

@@ -12,7 +12,7 @@ import numpy as np
 
 from antientropy import LmdbRowStore, Row, token_of
 from antientropy.core.rows import RowBatch
-from gossiper_tools.kvstore.cluster.core.versions import version_at
+from antientropy.sharding.core.versions import version_at
 
 KEY_BYTES: Final = 16
 VALUE_BYTES: Final = 100

@@ -15,11 +15,11 @@ from typing import Any, Final
 from antientropy import LmdbRowStore, RepairConfig, Row, SchedulerSettings
 from antientropy.core.rows import RowBatch
 from antientropy.repair.rpc.transport import REPAIR_SERVICE, GrpcPeerTransport, Service
+from antientropy.sharding.core.versions import version_at
+from antientropy.sharding.node import ShardedNode
+from antientropy.sharding.ring import DIGEST_KEY
 from benchmarks.support.rows import build_row
 from gossiper import AsyncGossiper, GossipConfig
-from gossiper_tools.kvstore.cluster.core.versions import version_at
-from gossiper_tools.kvstore.cluster.node import ShardedNode
-from gossiper_tools.kvstore.cluster.ring import DIGEST_KEY
 
 REPLICATION_FACTOR: Final = 3
 HANDOFF_SECONDS_MAX: Final = 600.0

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from antientropy.limits import SCRUB_PERIOD_SECONDS
+from antientropy.sharding.limits import REPLICATION_FACTOR_MAX
 from gossiper.core.model.endpoints import canonical_endpoint, is_port
 from gossiper_tools.kvstore.limits import (
     MAP_BYTES_DEFAULT,
@@ -22,7 +23,6 @@ from gossiper_tools.kvstore.limits import (
     REPAIR_BYTES_PER_SECOND,
     REPAIR_PERIOD_SECONDS,
     REPAIR_PERIOD_SECONDS_MIN,
-    REPLICATION_FACTOR_MAX,
     SCRUB_PERIOD_SECONDS_MIN,
 )
 from peerkit import system

@@ -12,12 +12,12 @@ from typing import Any, Final, NoReturn, Self, TypeVar
 
 import grpc
 
+from antientropy.sharding.v1 import admin_pb2 as ring_pb2
+from antientropy.sharding.v1.admin_pb2_grpc import RingAdminServiceStub
 from antientropy.v1 import admin_pb2 as repair_pb2
 from antientropy.v1.admin_pb2_grpc import MapAdminServiceStub, RepairAdminServiceStub
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1.admin_pb2_grpc import GossipAdminServiceStub
-from gossiper_tools.kvstore.v1 import admin_pb2 as ring_pb2
-from gossiper_tools.kvstore.v1.admin_pb2_grpc import RingAdminServiceStub
 from gossiper_tools.nodetool.errors import (
     ExitStatus,
     NodetoolError,

@@ -12,9 +12,9 @@ from gossiper_tools.nodetool.ring import ring_state_to_json
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
+    from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
     from antientropy.v1.admin_pb2 import DescribeReplicaResponse
     from gossiper.v1.admin_pb2 import GetClusterViewResponse
-    from gossiper_tools.kvstore.v1.admin_pb2 import DescribeRingResponse
 
 
 def cluster_to_json(

@@ -24,9 +24,9 @@ from peerkit.logs import escape_unprintable, format_rfc3339
 from peerkit.port_ranges import collapse_port_ranges
 
 if TYPE_CHECKING:
+    from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
     from antientropy.v1.admin_pb2 import DescribeReplicaResponse, SummarizeRepairsResponse
     from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetFailureDetectorResponse, GetNodeInfoResponse, PhiView
-    from gossiper_tools.kvstore.v1.admin_pb2 import DescribeRingResponse
 
 #: The ``PhiView.detector`` of an endpoint that nobody has measured, and the fields that it lacks.
 _UNMEASURED_DETECTOR: Final = "verdicts"

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Final
 from gossiper_tools.nodetool.render import LIVENESS_LABELS, address_sort_key, get_enum_name
 
 if TYPE_CHECKING:
+    from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse, RingMember
     from antientropy.v1.admin_pb2 import DescribeReplicaResponse
     from gossiper.v1.admin_pb2 import EndpointView, GetClusterViewResponse
-    from gossiper_tools.kvstore.v1.admin_pb2 import DescribeRingResponse, RingMember
 
 _STATE_LABELS: Final = {
     "NORMAL": ("N", "normal"),

@@ -17,8 +17,8 @@ from gossiper_tools.nodetool.ring import format_handoff, handoff_to_json
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
+    from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
     from gossiper.v1.admin_pb2 import GetNodeInfoResponse
-    from gossiper_tools.kvstore.v1.admin_pb2 import DescribeRingResponse
 
 _SERIES_PATTERN: Final = re.compile(r"(\w+)(?:\{(.*)\})?")
 _LABEL_PATTERN: Final = re.compile(r'(\w+)="([^"]*)"')

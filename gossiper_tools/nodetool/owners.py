@@ -27,13 +27,13 @@ from gossiper_tools.nodetool.ring import format_replication_factor, is_complete,
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
-    from antientropy.v1.admin_pb2 import DescribePlacementResponse
-    from gossiper_tools.kvstore.v1.admin_pb2 import (
+    from antientropy.sharding.v1.admin_pb2 import (
         DescribeRingResponse,
         GetEndpointsResponse,
         Partition,
         PartitionReplica,
     )
+    from antientropy.v1.admin_pb2 import DescribePlacementResponse
     from gossiper_tools.nodetool.connection import NodeClient
 
 _COLUMNS: Final = ("Partition", "First token", "Owners")

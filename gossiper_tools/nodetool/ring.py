@@ -22,7 +22,7 @@ from peerkit.logs import escape_unprintable
 from peerkit.text import format_count
 
 if TYPE_CHECKING:
-    from gossiper_tools.kvstore.v1.admin_pb2 import (
+    from antientropy.sharding.v1.admin_pb2 import (
         DescribeRingResponse,
         Handoff,
         Partition,

@@ -37,8 +37,8 @@ from peerkit.logs import escape_unprintable
 from peerkit.port_ranges import collapse_port_ranges
 
 if TYPE_CHECKING:
+    from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
     from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetNodeInfoResponse
-    from gossiper_tools.kvstore.v1.admin_pb2 import DescribeRingResponse
 
 #: The polling interval of ``--wait-alive``. It adds no noticeable delay, yet is much longer than a poll takes.
 WAIT_POLL_SECONDS: Final = 0.2

@@ -35,7 +35,7 @@ from peerkit.logs import escape_unprintable
 from peerkit.text import format_count
 
 if TYPE_CHECKING:
-    from gossiper_tools.kvstore.v1.admin_pb2 import Handoff, HandoffUpdate
+    from antientropy.sharding.v1.admin_pb2 import Handoff, HandoffUpdate
     from gossiper_tools.nodetool.connection import NodeClient
 
 HANDOFF_TIMEOUT_SECONDS_DEFAULT: Final = 24 * 3600.0
@@ -298,7 +298,7 @@ def setreplicationfactor(options: Options, *, factor: int, handoff_timeout_secon
 
 def _wait_until_readable(node: NodeClient) -> None:
     """Wait until every partition has a majority of complete replicas, or fail with what prevents that."""
-    from gossiper_tools.kvstore.v1.admin_pb2 import PARTITION_STATE_COMPLETE  # noqa: PLC0415 - keeps --help fast
+    from antientropy.sharding.v1.admin_pb2 import PARTITION_STATE_COMPLETE  # noqa: PLC0415 - keeps --help fast
 
     last_count, deadline = 0, 0.0
     while True:

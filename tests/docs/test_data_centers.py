@@ -19,11 +19,11 @@ from pages import find_example, find_files, read_page
 from replicated_dicts import HOUR, Store
 from sharded_nodes import KEYS, ShardedCluster, in_cluster
 
+from antientropy.sharding.errors import RequestError
 from benchmarks.support.common import RESULTS
 from gossiper import AsyncGossiper, CallError, ConfigError, GossipConfig, Gossiper, Run, Tenure
 from gossiper.testing import MemoryCluster, run
 from gossiper_tools.kvstore.devcluster.children import reserve_port
-from gossiper_tools.kvstore.errors import RequestError
 from peerkit.tls.secret import generate_secret
 
 pytestmark = pytest.mark.slow

@@ -26,11 +26,11 @@ from sharded_nodes import ShardedCluster
 from skips import find_program
 
 from antientropy import AsyncSharedMap
+from antientropy.sharding.node import ShardedNode
 from gossiper import AsyncGossiper
 from gossiper.admin import GossipAdmin
 from gossiper.testing import MemoryCluster
 from gossiper.v1.admin_pb2 import DrainRequest
-from gossiper_tools.kvstore.cluster.node import ShardedNode
 from gossiper_tools.kvstore.service import KeyValueService
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 

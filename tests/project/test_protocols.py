@@ -12,7 +12,7 @@ from pages import ROOT
 
 from antientropy.repair.metrics import MAP_TEXTS, TEXTS
 from antientropy.repair.rpc.transport import REPAIR_SERVICE, MethodKind, Service
-from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE
+from antientropy.sharding.service import CLUSTER_SERVICE
 
 SOURCES = sorted(path.relative_to(ROOT / "proto") for path in (ROOT / "proto").rglob("*.proto"))
 

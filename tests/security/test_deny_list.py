@@ -37,12 +37,12 @@ from tls_peers import (
 
 from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService
 from antientropy.repair.rpc.transport import REPAIR_SERVICE, CallError, GrpcPeerTransport
+from antientropy.sharding.service import CLUSTER_SERVICE
 from antientropy.v1 import repair_pb2
 from gossiper import AsyncGossiper, ConfigError, GossipConfig
 from gossiper.cli.main import main as gossiper_main
 from gossiper.errors import TransportError
 from gossiper_tools.kvstore import AsyncKeyValueClient
-from gossiper_tools.kvstore.cluster.service import CLUSTER_SERVICE
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.rpc.channels import ListenError, listen, new_server

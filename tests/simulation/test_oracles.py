@@ -18,10 +18,10 @@ from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.session import RepairSession
 from antientropy.replicas.indexed import Replica, ReplicaSnapshot
 from antientropy.replicas.watermarks import WatermarkStore
+from antientropy.sharding.core.quorum import View
+from antientropy.sharding.core.roster import Member, PartitionState, Roster, find_replaced_members
 from gossiper.core.detection.local_health import LocalHealth
 from gossiper.core.interface import CoreInterface
-from gossiper_tools.kvstore.cluster.core.quorum import View
-from gossiper_tools.kvstore.cluster.core.roster import Member, PartitionState, Roster, find_replaced_members
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.options import STORE_SECONDS, Options
 from tests.simulation.run import run_seed

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from gossiper_tools.kvstore import limits
+from antientropy.sharding import limits
 from gossiper_tools.kvstore.cli import serve
 from gossiper_tools.kvstore.config import KvStoreConfig, load_config
 from gossiper_tools.nodetool import topology

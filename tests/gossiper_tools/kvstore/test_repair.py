@@ -15,8 +15,8 @@ from kv_nodes import InProcessNodes, create_client, fails_with, wait_until
 from antientropy.core.rows import Row
 from antientropy.errors import ServiceStoppedError
 from antientropy.repair.models import RepairState, RepairUpdate
+from antientropy.sharding.core.versions import version_at
 from gossiper_tools.kvstore import Consistency, KvStoreNode, Mutation
-from gossiper_tools.kvstore.cluster.core.versions import version_at
 from gossiper_tools.kvstore.config import KEYSPACE
 from gossiper_tools.kvstore.errors import StartError
 

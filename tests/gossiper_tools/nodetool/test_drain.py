@@ -13,11 +13,11 @@ from kv_nodes import InProcessNodes, wait_until
 from sharded_nodes import KEYS, never_drain
 
 from antientropy.errors import StoreFullError
+from antientropy.sharding import handoff
+from antientropy.sharding.core.roster import Member, PartitionState, Roster
+from antientropy.sharding.reporter import Reporter
+from antientropy.sharding.v1 import admin_pb2 as pb
 from gossiper_tools.kvstore import KvStoreNode
-from gossiper_tools.kvstore.cluster import handoff
-from gossiper_tools.kvstore.cluster.core.roster import Member, PartitionState, Roster
-from gossiper_tools.kvstore.cluster.reporter import Reporter
-from gossiper_tools.kvstore.v1 import admin_pb2 as pb
 from gossiper_tools.nodetool.ring import list_dependent_partitions
 
 pytestmark = pytest.mark.slow

@@ -16,9 +16,9 @@ from replicated_dicts import Store
 
 from antientropy import RepairMode, RepairOptions, Row, limits
 from antientropy.repair.history import fetch_peer_histories
+from antientropy.sharding.admin import build_repair_overview
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.kvstore import KvStoreNode
-from gossiper_tools.kvstore.cluster.admin import build_repair_overview
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 pytestmark = pytest.mark.slow

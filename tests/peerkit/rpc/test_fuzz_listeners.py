@@ -28,14 +28,15 @@ from google.protobuf.message_factory import GetMessageClass
 from kv_nodes import InProcessNodes, create_client
 
 from antientropy.repair.rpc.codec import hash_replicas
+from antientropy.sharding.ring import DIGEST_KEY
+from antientropy.sharding.v1 import cluster_pb2
 from antientropy.v1 import admin_pb2 as repair_admin
 from antientropy.v1 import repair_pb2
 from gossiper.core.model.messages import PROTOCOL_VERSION, EndpointState, GossipDigestAck2, Sender, VersionedValue
 from gossiper.v1 import admin_pb2, gossip_pb2
 from gossiper.wire import codec
 from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreNode
-from gossiper_tools.kvstore.cluster.ring import DIGEST_KEY
-from gossiper_tools.kvstore.v1 import cluster_pb2, kvstore_pb2
+from gossiper_tools.kvstore.v1 import kvstore_pb2
 from peerkit.rpc.channels import new_server
 
 pytestmark = pytest.mark.slow

@@ -16,11 +16,12 @@ import grpc.aio
 import pytest
 
 from antientropy import limits as repair_limits
+from antientropy.sharding import limits as store_limits
+from antientropy.sharding.v1 import cluster_pb2
 from antientropy.v1 import repair_pb2
 from gossiper import limits as gossip_limits
 from gossiper.v1 import calls_pb2
-from gossiper_tools.kvstore import limits as store_limits
-from gossiper_tools.kvstore.v1 import cluster_pb2, kvstore_pb2
+from gossiper_tools.kvstore.v1 import kvstore_pb2
 from peerkit.rpc.request_limits import PARSED_BYTES_MAX, estimate_list_bytes, get_request_bytes_max
 
 MIB = 1024 * 1024

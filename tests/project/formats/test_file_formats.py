@@ -27,6 +27,9 @@ from antientropy.repair.models import RepairInfo, RepairStatistics
 from antientropy.replicas.indexed import Replica
 from antientropy.replicas.watermarks import WatermarkStore
 from antientropy.service.pause import PAUSE_KEY, RepairPause
+from antientropy.sharding.backups import CommitMarker
+from antientropy.sharding.core.roster import Member, PartitionState, Roster
+from antientropy.sharding.ring import Ring
 from gossiper import GossipConfig
 from gossiper.coordination.jobs.records import Outcome, RunRecord
 from gossiper.core.model.messages import Sender
@@ -35,9 +38,6 @@ from gossiper.member.protocol.job_records import RecordFile
 from gossiper.member.protocol.persistence import HostIdentity, MemberFiles, _encode_peer, decode_saved_peers
 from gossiper_tools.kvstore.backup import restore_backup, write_backup
 from gossiper_tools.kvstore.client import KeyValue, Mutation
-from gossiper_tools.kvstore.cluster.backups import CommitMarker
-from gossiper_tools.kvstore.cluster.core.roster import Member, PartitionState, Roster
-from gossiper_tools.kvstore.cluster.ring import Ring
 from peerkit.tls import secret
 
 

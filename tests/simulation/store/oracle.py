@@ -29,8 +29,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from antientropy import Row
-from gossiper_tools.kvstore.cluster.core.placement import partition_of
-from gossiper_tools.kvstore.cluster.core.roster import HOLDING_STATES, Member, PartitionState, Roster
+from antientropy.sharding.core.placement import partition_of
+from antientropy.sharding.core.roster import HOLDING_STATES, Member, PartitionState, Roster
 from tests.simulation.violation import Report, Violation
 
 

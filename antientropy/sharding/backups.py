@@ -1,0 +1,93 @@
+"""Recognizes a store that was restored from a backup, and may therefore lack writes that it has acknowledged.
+
+Two things outside the store remember how far it had come:
+
+* The *commit marker*, a file in the gossiper's data directory, has the generation of the member and the number of
+  commits, as of the last one. It reveals every backup of the store alone.
+* The rosters of the peers have the member's entry, whose sequence number rises at each *checkpoint*: periodically while
+  rows are written, and at a shutdown. They reveal a backup of the whole directory from before the last checkpoint
+  (:func:`~antientropy.sharding.core.roster.merge_peer_roster`).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+from pathlib import Path
+from typing import Final
+
+from antientropy.errors import StoreError
+from antientropy.stores.base import RowStore
+from peerkit.files import make_private, read_file
+from peerkit.system import sync_directory, sync_file
+
+#: The name of the file in the gossiper's data directory.
+MARKER_NAME: Final = "rows.commit"
+_POSITION_PATTERN: Final = re.compile(r"[0-9a-f]{16}:[0-9a-f]{16}")
+
+
+def _format_position(generation: int, commit_count: int) -> str:
+    """Return a position as text of a fixed length, so that it sorts correctly and an update needs no disk space."""
+    return f"{generation:016x}:{commit_count:016x}"
+
+
+class CommitMarker:
+    """Records the generation and the last commit of one store. Its methods may block, and are thread-safe.
+
+    The file is not flushed after a commit, because that would double its cost. It survives a crash of the process.
+    After a power failure its position may be too low, but it is never too high.
+    """
+
+    def __init__(self, data_dir: Path, store: RowStore) -> None:
+        self._store = store
+        self._path = data_dir / MARKER_NAME
+        self._lock = threading.Lock()
+        self._generation: int | None = None
+        self.has_new_commits = False
+        """Whether rows have changed since the last checkpoint, which resets this."""
+
+    def exists(self) -> bool:
+        """Return True if any store has been used with this data directory."""
+        return self._path.exists()
+
+    def is_store_behind(self, generation: int) -> bool:
+        """Return True unless the store, which was last used in ``generation``, is known to have all of its commits."""
+        try:
+            make_private(self._path)
+            recorded = read_file(self._path).decode(errors="replace")
+        except OSError:
+            recorded = ""
+        if not _POSITION_PATTERN.fullmatch(recorded):
+            return True
+        return _format_position(generation, self._store.commit_count) < recorded
+
+    def start_generation(self, generation: int) -> None:
+        """Record all further commits as part of ``generation``, which the store's roster must already name.
+
+        Raises:
+            StoreError: The file cannot be written.
+        """
+        if generation != self._generation:
+            self._record(generation, is_durable=True)
+            self._store.set_commit_hook(lambda: self._record(generation, is_durable=False))
+
+    def _record(self, generation: int, *, is_durable: bool) -> None:
+        with self._lock:
+            position = _format_position(generation, self._store.commit_count)
+            try:
+                _overwrite(self._path, position.encode(), is_durable=is_durable)
+            except OSError as error:
+                raise StoreError(f"cannot write {self._path}: {error.strerror}") from None
+            self._generation = generation
+            if not is_durable:
+                self.has_new_commits = True
+
+
+def _overwrite(path: Path, data: bytes, *, is_durable: bool) -> None:
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb", buffering=0) as file:
+        file.write(data)
+        if is_durable:
+            file.truncate()
+            sync_file(file.fileno())
+            sync_directory(path.parent)

@@ -1,0 +1,63 @@
+"""The exceptions of a sharded store. Each message is one line that gives the problem and a remedy."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+from antientropy.errors import AntiEntropyError
+
+
+class ShardedStoreError(AntiEntropyError):
+    """A request or a command of a sharded store failed.
+
+    Args:
+        message: A human-readable description.
+        reason: The reason code of a failed request.
+
+    Attributes:
+        reason: The value of a :class:`Reason`, such as ``"not_enough_replicas"``, if the request
+            was rejected or failed on the node. It is empty for any other error.
+    """
+
+    def __init__(self, message: str, reason: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class ClusterError(ShardedStoreError):
+    """A node cannot start, or an operation on its cluster is unsafe or did not finish."""
+
+
+class RemovedError(ClusterError):
+    """A node cannot start because it was decommissioned, removed or replaced. Retrying does not help."""
+
+
+class Reason(StrEnum):
+    """The cause of a :class:`RequestError`."""
+
+    INVALID_REQUEST = "invalid_request"
+    """The request is malformed or exceeds a limit. It had no effect."""
+    NOT_ENOUGH_REPLICAS = "not_enough_replicas"
+    """Too few replicas of a key are alive, so nothing was sent for that key."""
+    INCOMPLETE = "incomplete"
+    """Too few replicas of a key have all of their rows, so nothing was sent for that key."""
+    REPLICA_FAILURE = "replica_failure"
+    """Too many replicas failed."""
+    WRITE_TIMEOUT = "write_timeout"
+    """A quorum did not acknowledge the write in time."""
+    READ_TIMEOUT = "read_timeout"
+    """A quorum did not respond to the read in time."""
+    STORAGE = "storage"
+    """The stores of too many replicas failed, for example because their disks are full."""
+    OVERLOADED = "overloaded"
+    """A queue is full. Try again later."""
+    TOO_OLD = "too_old"
+    """A repair raised the write fence while the write was in flight. Try again."""
+    STOPPING = "stopping"
+    """The node is not running, or no longer belongs to the cluster. Use another node."""
+
+
+class RequestError(ShardedStoreError):
+    """A read or a write failed on the node that coordinates it. A failed write may still take effect."""
+
+    reason: Reason

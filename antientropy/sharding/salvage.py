@@ -1,0 +1,122 @@
+"""Ends the staleness of the copies of lost partitions, once an operator has accepted the loss.
+
+Copies of different ages may be stale toward each other, and then no repair can complete their partition. Emptying a
+stale copy could destroy the only copy of a row, so it drops only the rows that another holder has settled.
+
+A holder whose watermarks are confirmed has every row below its repaired watermark that was not deleted. A stale copy
+that drops those rows therefore loses nothing, and keeps no row that a purged tombstone shadows. If only an unconfirmed
+holder remembers a purge, such as one that had just started to fill, the stale rows may be all that is left. They are
+kept, including those that were deleted later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from concurrent.futures import Executor
+from contextlib import closing
+from typing import NamedTuple
+
+import numpy as np
+
+from antientropy.core.tokens import PARTITION_RANGES, PARTITIONS, TokenRange
+from antientropy.core.tombstones import Versions, Watermarks, zero_versions
+from antientropy.replicas.indexed import in_thread
+from antientropy.service.api import RepairService
+from antientropy.sharding.core.roster import HOLDING_STATES, Roster
+from antientropy.sharding.errors import ClusterError
+from antientropy.sharding.ring import Ring
+from antientropy.stores.base import RowStore
+from peerkit.logs import get_logger
+from peerkit.tasks import run_to_completion
+
+logger = get_logger(__name__)
+
+
+class SalvagePlan(NamedTuple):
+    """The highest purge watermark of each partition, and the version up to it that a confirmed holder has settled."""
+
+    purged: Versions
+    settled: Versions
+
+
+def plan_salvage(
+    roster: Roster, partitions: Collection[int], watermarks: Mapping[str, Watermarks]
+) -> tuple[SalvagePlan, dict[str, list[int]]]:
+    """Plan the salvage of the lost ``partitions``, given the ``watermarks`` of the members by host ID.
+
+    Returns:
+        The plan, and the partitions of which each member must become the source. That member drops no rows. If an
+        emptied copy were the source, the only full one could be removed without a warning.
+    """
+    plan = SalvagePlan(zero_versions(), zero_versions())
+    sources: dict[str, list[int]] = {}
+    for partition in partitions:
+        holders = sorted(watermarks.keys() & roster.find_members(partition, HOLDING_STATES))
+        if not holders:
+            continue
+        confirmed_versions = {
+            host_id: watermarks[host_id].get_confirmed_version(PARTITION_RANGES[partition]) for host_id in holders
+        }
+        source = max(holders, key=confirmed_versions.__getitem__)
+        sources.setdefault(source, []).append(partition)
+        purged = max(int(watermarks[host_id].purge_watermarks[partition]) for host_id in holders)
+        plan.purged[partition], plan.settled[partition] = purged, min(purged, confirmed_versions[source])
+    return plan, sources
+
+
+class Salvage:
+    """Applies a :class:`SalvagePlan` to the store of one member."""
+
+    def __init__(self, ring: Ring, service: RepairService, store: RowStore, executor: Executor) -> None:
+        self._ring = ring
+        self._node = service.node
+        (self._keyspace,) = service.keyspaces
+        self._watermarks = service.node.watermarks[self._keyspace]
+        self._store = store
+        self._executor = executor
+        self._lock = asyncio.Lock()
+
+    async def apply(self, plan: SalvagePlan) -> None:
+        """End the staleness of this member's lost partitions. After an interruption, another call continues.
+
+        Raises:
+            ClusterError: A repair is using one of the partitions.
+            StoreError: The store failed.
+        """
+        ring = self._ring
+        async with self._lock:
+            own = await in_thread(self._executor, self._watermarks.read)
+            for partition in np.flatnonzero(own.repaired < plan.purged).tolist():
+                # Any other partition may acknowledge a write while its rows are being dropped.
+                is_lost = partition in ring.roster.find_lost_partitions()
+                if not is_lost or ring.member.partitions[partition] not in HOLDING_STATES:
+                    continue
+                # A session with another stale copy could bring the dropped rows back.
+                if self._node.is_leased(self._keyspace, PARTITION_RANGES[partition]):
+                    raise ClusterError("a repair is using the lost partitions; run the command again when it has ended")
+                with ring.withdraw(frozenset({partition})):
+                    await run_to_completion(in_thread(self._executor, self._salvage, partition, plan))
+
+    def _salvage(self, partition: int, plan: SalvagePlan) -> None:
+        # The holder that has settled the old rows may itself be stale toward an unconfirmed one, and must keep them.
+        if self._watermarks.read().repaired[partition] < plan.settled[partition]:
+            for token_range in self._find_old_ranges(partition, int(plan.settled[partition])):
+                self._store.drop_range(token_range)
+        if plan.settled[partition] < plan.purged[partition]:
+            logger.warning("partition %d keeps the rows of a stale copy, so deleted rows may return", partition)
+        self._watermarks.pardon(plan.purged, np.isin(range(PARTITIONS), [partition]))
+
+    def _find_old_ranges(self, partition: int, version: int) -> list[TokenRange]:
+        """Return the parts of ``partition`` that lie between its rows of at least ``version``."""
+        whole = PARTITION_RANGES[partition]
+        ranges, first = [], whole.first
+        with closing(self._store.read()) as reader:
+            for rows in reader.digests([whole]):
+                for token in rows.tokens[rows.versions >= np.uint64(version)].tolist():
+                    if first < token:
+                        ranges.append(TokenRange(first, token - 1))
+                    first = token + 1
+        if first <= whole.last:
+            ranges.append(TokenRange(first, whole.last))
+        return ranges
