@@ -21,3 +21,11 @@ class SystemTable:
             if not db.execute(select, [key]).fetchall():  # Only a new entry waits for the write lock.
                 db.execute("INSERT OR IGNORE INTO system_table VALUES (?, ?)", [key, value])
             return str(db.execute(select, [key]).fetchone()[0])
+
+    def get(self, key: str) -> str | None:  # Only an ApplicationRowStore needs this method and the next.
+        with closing(sqlite3.connect(self._path, timeout=30)) as db:
+            return next((value for (value,) in db.execute("SELECT value FROM system_table WHERE key = ?", [key])), None)
+
+    def __setitem__(self, key: str, value: str) -> None:
+        with closing(sqlite3.connect(self._path, timeout=30)) as db, db:
+            db.execute("REPLACE INTO system_table VALUES (?, ?)", [key, value])

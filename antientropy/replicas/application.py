@@ -28,8 +28,8 @@ from antientropy.errors import ConfigError, ScanError, StoreError
 from antientropy.limits import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, VERSION_MAX
 from antientropy.replicas.key_type import KeyType, count_class_call
 from antientropy.replicas.spool import Columns, SpoolRow
-from antientropy.replicas.system_table import SystemTable, check_system_table, read_store_id
 from antientropy.stores.base import check_value_limit
+from antientropy.stores.system_table import SystemTable, check_system_table, read_store_id
 from antientropy.stores.threads import run_blocking
 from peerkit.logs import get_logger
 from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, shield_quietly

@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from antientropy.errors import ScanError
-from antientropy.replicas.system_table import SystemTable, read_entry
+from antientropy.stores.system_table import SystemTable, read_entry
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)

@@ -48,11 +48,18 @@ from antientropy.replicas.application import ApplicationStore, StoreAdapter, cla
 from antientropy.replicas.indexed import BaseReplica, Replica, in_thread
 from antientropy.replicas.scanned import ScannedReplica
 from antientropy.service.admin import RepairAdmin
-from antientropy.service.checks import check_local_port, check_stores, find_contradictions, services_by_gossiper
+from antientropy.service.checks import (
+    check_local_port,
+    check_stores,
+    find_contradictions,
+    identify_member,
+    services_by_member,
+)
 from antientropy.service.departure import Departure
 from antientropy.service.nodes import PLACEMENT_KEY, GossipNodes, UnmonitoredNodes
 from antientropy.service.pause import INITIAL_PAUSE, RepairPause
 from antientropy.stores.base import RowStore
+from antientropy.stores.threads import start_store
 from antientropy.v1.admin_pb2 import RepairPart
 from gossiper import AsyncGossiper, Gossiper, LifecycleError
 from peerkit.metrics import Sample
@@ -183,7 +190,7 @@ class RepairService:
             gossiper.attach(self.pause.follow)
             gossiper.attach(self._run_with_member)
             gossiper.add_service(self._join_server)
-            services_by_gossiper[id(gossiper)] = self
+            services_by_member[identify_member(gossiper)] = self
             if self.membership.allows_stray_rows:
                 gossiper.environment.handoffs.append(lambda: self._departure.hand_off())  # noqa: PLW0108 - it changes
 
@@ -298,6 +305,8 @@ class RepairService:
             return
         if self._checks_port and self.credentials is not None:
             await check_local_port(self.credentials, self.membership.local_endpoint)
+        for replica in self.node.store_replicas.values():
+            await start_store(replica.store, self._cluster_name)
         self._is_started = True
         await in_thread(self.node.executor, self.node.history.load)
         await self._maintenance.start()

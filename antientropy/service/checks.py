@@ -28,8 +28,16 @@ from peerkit.tls.preflight import (
 
 #: The deadline for checking at the start that the local port uses TLS.
 _PORT_CHECK_SECONDS: Final = 1.0
-#: The service of each gossiper, by the ``id`` of the gossiper, which keeps it alive. A port can serve only one.
-services_by_gossiper: Final = WeakValueDictionary[int, Any]()
+#: The service of each member, by :func:`identify_member`. The member keeps it alive. A port can serve only one.
+services_by_member: Final = WeakValueDictionary[int, Any]()
+ONE_SERVICE_MESSAGE: Final = (
+    "a gossiper takes one sharded store, one RepairService, or replicators; give the other one a gossiper of its own"
+)
+
+
+def identify_member(gossiper: AsyncGossiper | Gossiper) -> int:
+    """Return a number that a ``Gossiper`` shares with its ``AsyncGossiper``, and with no other."""
+    return id(gossiper.metrics)
 
 
 def check_service(service: object) -> None:
@@ -74,8 +82,8 @@ def find_contradictions(
         yield "pass either gossiper or listen"
     if config.secret or config.secret_file or config.tls or config.plaintext:
         yield "the service uses the credentials of its gossiper, so config must not have any"
-    if id(gossiper) in services_by_gossiper:
-        yield "a gossiper takes either one RepairService or replicators; give the other one a gossiper of its own"
+    if identify_member(gossiper) in services_by_member:
+        yield ONE_SERVICE_MESSAGE
 
 
 async def check_local_port(tls: Tls, endpoint: str) -> None:

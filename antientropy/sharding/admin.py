@@ -6,13 +6,14 @@ This module also adapts the gossip and repair admin services, so that neither by
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Coroutine, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Mapping
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, Final, Protocol
 
 import grpc
 import grpc.aio
 
+from antientropy.core.fields import encode_field
 from antientropy.core.hashing import token_of
 from antientropy.core.tokens import PARTITION_RANGES, PARTITIONS, TokenRange, compute_token_ratio
 from antientropy.errors import StoreError
@@ -37,6 +38,7 @@ from peerkit.rpc.admission import require_admin
 
 #: The interval between the progress updates of a decommission or a cleanup.
 _UPDATE_INTERVAL_SECONDS: Final = 0.25
+_KEY_PARSERS: Final[dict[str, Callable[[bytes], object]]] = {"str": bytes.decode, "int": int}
 _STATE_NUMBERS: Final = {
     int(state): pb.PartitionState.Value(f"PARTITION_STATE_{state.name}") for state in PartitionState
 }
@@ -75,10 +77,11 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
 
     Args:
         node: The node to administer.
+        has_typed_keys: Whether the keys are those of an application, in the encoding of ``core.fields``.
     """
 
-    def __init__(self, node: AdministeredNode) -> None:
-        self._node = node
+    def __init__(self, node: AdministeredNode, *, has_typed_keys: bool = False) -> None:
+        self._node, self._has_typed_keys = node, has_typed_keys
 
     def register(self, server: grpc.aio.Server) -> None:
         """Add this service to a gRPC server that has not been started yet."""
@@ -116,10 +119,18 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
     async def GetEndpoints(self, request: pb.GetEndpointsRequest, context: Context) -> pb.GetEndpointsResponse:  # noqa: N802
         """Return the replicas of a key."""
         async with self._handle(context, request.keyspace):
-            roster = self._node.roster
-            partition = _describe_partition(self._node, partition_of(request.key), roster.find_lost_partitions())
-            created = bool(roster.created_at)
-            return pb.GetEndpointsResponse(token=token_of(request.key), partition=partition, created=created)
+            roster, key = self._node.roster, request.key
+            if self._has_typed_keys:
+                try:
+                    key = encode_field(_KEY_PARSERS.get(request.key_type, bytes)(key))
+                except ValueError:
+                    await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"the key is not a valid {request.key_type}")
+            return pb.GetEndpointsResponse(
+                token=token_of(key),
+                partition=_describe_partition(self._node, partition_of(key), roster.find_lost_partitions()),
+                created=bool(roster.created_at),
+                has_typed_keys=self._has_typed_keys,
+            )
 
     async def Decommission(self, request: pb.DecommissionRequest, context: Context) -> AsyncIterator[pb.HandoffUpdate]:  # noqa: N802
         """Hand off all partitions and leave the cluster."""

@@ -3,7 +3,8 @@
 Two things outside the store remember how far it had come:
 
 * The *commit marker*, a file in the gossiper's data directory, has the generation of the member and the number of
-  commits, as of the last one. It reveals every backup of the store alone.
+  commits, as of the last one. It reveals every backup of the store alone. Without a data directory, the file is in the
+  user's state directory. That may not outlast a container, so a file that is missing there proves nothing.
 * The rosters of the peers have the member's entry, whose sequence number rises at each *checkpoint*: periodically while
   rows are written, and at a shutdown. They reveal a backup of the whole directory from before the last checkpoint
   (:func:`~antientropy.sharding.core.roster.merge_peer_roster`).
@@ -14,13 +15,17 @@ from __future__ import annotations
 import os
 import re
 import threading
+from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
 from antientropy.errors import StoreError
 from antientropy.stores.base import RowStore
-from peerkit.files import make_private, read_file
+from gossiper import AsyncGossiper
+from peerkit.files import create_directory, make_private, read_file
 from peerkit.system import sync_directory, sync_file
+from peerkit.user_directory import open_user_directory
 
 #: The name of the file in the gossiper's data directory.
 MARKER_NAME: Final = "rows.commit"
@@ -39,20 +44,31 @@ class CommitMarker:
     After a power failure its position may be too low, but it is never too high.
     """
 
-    def __init__(self, data_dir: Path, store: RowStore) -> None:
-        self._store = store
-        self._path = data_dir / MARKER_NAME
+    def __init__(self, gossiper: AsyncGossiper, store: RowStore) -> None:
+        self._gossiper, self._store = gossiper, store
         self._lock = threading.Lock()
         self._generation: int | None = None
         self.has_new_commits = False
         """Whether rows have changed since the last checkpoint, which resets this."""
 
+    @cached_property
+    def _path(self) -> Path | None:
+        if (data_dir := self._gossiper.config.data_dir) is not None:
+            return data_dir / MARKER_NAME
+        if self._gossiper.environment.memory_network is None:
+            with suppress(OSError):
+                create_directory(directory := open_user_directory() / "stores")
+                return directory / f"{self._gossiper.host_id}.commit"
+        return None
+
     def exists(self) -> bool:
         """Return True if any store has been used with this data directory."""
-        return self._path.exists()
+        return self._path is not None and self._path.exists()
 
     def is_store_behind(self, generation: int) -> bool:
         """Return True unless the store, which was last used in ``generation``, is known to have all of its commits."""
+        if self._path is None or (self._gossiper.config.data_dir is None and not self.exists()):
+            return False
         try:
             make_private(self._path)
             recorded = read_file(self._path).decode(errors="replace")
@@ -76,7 +92,8 @@ class CommitMarker:
         with self._lock:
             position = _format_position(generation, self._store.commit_count)
             try:
-                _overwrite(self._path, position.encode(), is_durable=is_durable)
+                if self._path is not None:
+                    _overwrite(self._path, position.encode(), is_durable=is_durable)
             except OSError as error:
                 raise StoreError(f"cannot write {self._path}: {error.strerror}") from None
             self._generation = generation

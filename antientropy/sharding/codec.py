@@ -62,6 +62,7 @@ def encode_roster(roster: Roster) -> pb.Roster:
         factor_sequence=roster.factor_sequence,
         is_used=roster.is_used,
         recreated_at=roster.recreated_at,
+        imports=sorted(roster.imports),
     )
     for _, member in sorted(roster.members.items()):
         packed_states = bytes.fromhex(member.partitions.hex()[1::2])  # Each state takes one hexadecimal digit.
@@ -95,6 +96,7 @@ def decode_roster(message: pb.Roster) -> Roster:
         factor_sequence=message.factor_sequence,
         is_used=message.is_used,
         recreated_at=message.recreated_at,
+        imports=frozenset(message.imports),
     )
     check_size(roster)
     return roster

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from antientropy.errors import StoreError
 from antientropy.gossip import GONE_STATUSES
@@ -30,6 +30,9 @@ if TYPE_CHECKING:
     from gossiper.admin import Application
 
 logger = get_logger(__name__)
+
+#: The number of gossip intervals after which a gossiper's ``leave()`` gives up a handoff that is blocked.
+_BLOCKED_INTERVALS: Final = 30
 
 
 class Commands:
@@ -56,6 +59,8 @@ class Commands:
         self._application = application
         self._clock = clock
         self._decommission_lock = asyncio.Lock()
+        self._is_member_leaving = self._is_handed_off = False
+        """Whether the gossiper's ``leave()`` is waiting for the handoff, and whether that has finished."""
         self.is_started = False
         """True between the start and the stop of the node."""
         self.has_left = False
@@ -104,6 +109,25 @@ class Commands:
         await self.wait_until(lambda: self.has_left or not self._ring.member.is_leaving, timeout_seconds)
         if not self.has_left:
             raise ClusterError("the decommission was cancelled")
+
+    async def hand_off(self) -> str:
+        """Hand off all partitions for a gossiper that is leaving, and return the reason if it must stay."""
+        if self._is_handed_off or self.failure:
+            return ""  # The peers keep a member that may still have rows in their rosters.
+        self._is_member_leaving = True
+        try:
+            while True:
+                try:
+                    await self.decommission(timeout_seconds=_BLOCKED_INTERVALS * self._gossiper.config.interval_seconds)
+                except ClusterError as error:
+                    if self.stop_reason or self._handoff.status().blocker or not self._ring.member.is_leaving:
+                        return str(error)
+                else:
+                    return ""
+        finally:
+            with suppress(ClusterError, StoreError):  # The node has left, or has stopped.
+                await self.cancel_decommission()
+            self._is_member_leaving = False
 
     async def _begin_decommission(self, *, force: bool) -> None:
         async with self._decommission_lock:
@@ -163,8 +187,10 @@ class Commands:
                 if self._application is not None:
                     await self._application.stop_serving("leaving")
                 self._gossiper.set_health(serving=False, reason="leaving")
-                with suppress(DeliveryError):  # The node has left nevertheless, and the gossiper has logged the error.
-                    self.leave_report = await self._gossiper.leave()
+                self._is_handed_off = True
+                if not self._is_member_leaving:
+                    with suppress(DeliveryError):  # The node has left nevertheless, and the gossiper has logged it.
+                        self.leave_report = await self._gossiper.leave()
                 # The next start needs ``rejoin``, even if it reaches no peer. On a full disk, the peers know it too.
                 with suppress(StoreError):
                     await self._ring.remove(Roster(removed={self._ring.host_id: self._ring.member.last_generation}))

@@ -107,6 +107,7 @@ class RosterExchange:
         self._clock = clock
         self._log_limiter = LogLimiter()
         self._checkpoint_due_at = 0.0
+        self._has_been_leaving = False
         self._rivals: dict[str, str] = {}
         """The endpoint of each removed member that has itself removed this one, by host ID."""
         self._other_factors: dict[str, int] = {}
@@ -429,8 +430,12 @@ class RosterExchange:
         # An operator may have drained the node.
         with suppress(NotRunningError, LifecycleError):
             await publish_changes(gossiper, {DIGEST_KEY: ring.digest})
-            if view is not None and view.status == (Status.NORMAL if ring.member.is_leaving else Status.LEAVING):
-                gossiper.set_status(Status.LEAVING if ring.member.is_leaving else Status.NORMAL)
+            # The status LEAVING may also be the application's, or that of a member that is about to hand off its rows.
+            is_own_status, self._has_been_leaving = self._has_been_leaving, ring.member.is_leaving
+            if view is not None and view.status == Status.NORMAL and ring.member.is_leaving:
+                gossiper.set_status(Status.LEAVING)
+            elif view is not None and view.status == Status.LEAVING and is_own_status and not ring.member.is_leaving:
+                gossiper.set_status(Status.NORMAL)
 
     def _create_cluster(self, roster: Roster) -> Roster:
         """Return the roster in which this member is the first holder of all partitions, if it is the one to do that."""

@@ -62,7 +62,7 @@ class _Report:
 class Identity:
     """Opens the roster of a node that may join, and answers the same query from other nodes.
 
-    See :class:`.ShardedNode` for ``replace``, ``replace_without_majority`` and ``rejoin``.
+    See :class:`.ShardedNode` for ``replace``, ``replace_without_majority``, ``rejoin`` and ``is_guest``.
     """
 
     def __init__(
@@ -74,7 +74,9 @@ class Identity:
         replace: str | None,
         replace_without_majority: bool,
         rejoin: bool,
+        is_guest: bool,
     ) -> None:
+        self._is_guest = is_guest
         self._ring, self._gossiper, self._service = ring, gossiper, service
         (self._keyspace,) = service.keyspaces
         self._needs_majority, self._rejoin = not replace_without_majority, rejoin
@@ -172,7 +174,7 @@ class Identity:
 
     async def _reject(self, error: ClusterError, known: Roster) -> NoReturn:
         # Gossip would list this node as down for a day. At a member's address, that member would seem to have left.
-        if self._gossiper.endpoint not in known.host_ids:
+        if self._gossiper.endpoint not in known.host_ids and not self._is_guest:
             with suppress(GossipError):
                 await self._gossiper.leave(timeout_seconds=_TIMEOUT_SECONDS)
         raise error

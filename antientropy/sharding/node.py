@@ -3,6 +3,7 @@
 ===================  ===================================================================================
 Module               Responsibility
 ===================  ===================================================================================
+``api``, ``guest``   give an application a node within its gossiper, and ``imports`` its existing rows
 ``coordinator``      runs client requests against quorums, through one of the ``links`` per replica
 ``replica``          serves those requests from the local store
 ``service``          receives the calls of other nodes
@@ -26,7 +27,6 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -40,6 +40,7 @@ from antientropy.config import RepairConfig
 from antientropy.core.repair_schedule import SchedulerSettings
 from antientropy.core.rows import Row
 from antientropy.errors import AntiEntropyError
+from antientropy.gossip import wait_for_join
 from antientropy.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from antientropy.repair.metrics import TEXTS
 from antientropy.repair.rpc.transport import PeerTransport, register
@@ -75,6 +76,7 @@ from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport, Lif
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.rpc.admission import require_ready, require_tls
 from peerkit.rpc.channels import ListenError
+from peerkit.tasks import WorkerPool
 from peerkit.tls.identity import NODE
 
 if TYPE_CHECKING:
@@ -96,14 +98,14 @@ class ShardedNode:
     partitions, which are handed off automatically when nodes join and leave. The cluster is created when a majority of
     the replication factor has joined. A node that is down keeps its partitions until an operator removes it.
 
-    :class:`~gossiper_tools.kvstore.KvStoreNode` creates this object from validated settings. It starts and stops the
-    gossiper, and shares its port and credentials. It can be started only once.
+    Applications use a :class:`ShardedStore` instead. This class is for a program that owns its gossiper, as kvstore
+    does. It starts and stops the gossiper, and shares its port and credentials. It can be started only once.
 
     Placement follows Dynamo (DeCandia et al., 2007), and ``core/quorum.py`` describes the quorums.
 
     Args:
-        gossiper: A gossiper that has not been started. It must have a ``data_dir``, which keeps the node's identity,
-            and the evidence that the store has not been rolled back.
+        gossiper: A gossiper that has not been started. Its ``data_dir`` keeps the node's identity, and the evidence
+            that the store has not been rolled back.
         store: The local rows. It must be empty when the node first starts, and it also keeps the list of members.
         replication_factor: The number of copies of each row in a new cluster, 3 by default. An existing cluster rejects
             a node that is configured with another value than its own.
@@ -118,6 +120,7 @@ class ShardedNode:
             are disabled, a node that was down does not catch up by itself either.
         listen_web: The ``host:port`` of the status page and the metrics, or None for no listener.
         application: The application's hook for leaving and draining.
+        is_guest: Whether the caller starts and stops the gossiper, and calls :meth:`register` and :meth:`hand_off`.
         transport: A replacement for the gRPC transport between nodes, for tests.
         random: The source of randomness, for tests.
         clock: A function that returns the current time in seconds since the epoch.
@@ -147,13 +150,12 @@ class ShardedNode:
         schedule: SchedulerSettings | None = None,
         listen_web: str | None = None,
         application: Application | None = None,
+        is_guest: bool = False,
         transport: PeerTransport | None = None,
         random: Random | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        data_dir = gossiper.config.data_dir
-        # Without a data directory, each restart would leave a dead member in the roster, which blocks handoffs.
-        assert data_dir is not None  # noqa: S101 - KvStoreConfig sets it
+        self._is_guest = is_guest
         self.gossiper: Final = gossiper
         self.store: Final = store
         self.keyspace: Final = keyspace
@@ -161,13 +163,13 @@ class ShardedNode:
         self._listen_web = listen_web
         self._application = application
         # Dropping a partition can take seconds, and must delay neither a commit nor the reply to a peer's roster.
-        self._executors = [ThreadPoolExecutor(1, f"kvstore {name}") for name in ("roster", "cleanup", "commit")]
+        self._executors = [WorkerPool(1, f"kvstore {name}") for name in ("roster", "cleanup", "commit")]
         roster_executor, cleanup_executor, commit_executor = self._executors
-        ring = self._ring = Ring(gossiper, store, roster_executor, replication_factor, data_dir)
+        ring = self._ring = Ring(gossiper, store, roster_executor, replication_factor)
         service = RepairService(
             {keyspace: store},
             ring,
-            _complete_config(config or RepairConfig(), data_dir),
+            _complete_config(config or RepairConfig(), gossiper.config.data_dir),
             cluster_name=gossiper.config.cluster_name,
             transport=transport,
             random=random,
@@ -177,7 +179,13 @@ class ShardedNode:
         self.repair_service: Final = service
         self.scheduler: Final = RepairScheduler(service, schedule)
         identity = self._identity = Identity(
-            ring, gossiper, service, replace=replace, replace_without_majority=replace_without_majority, rejoin=rejoin
+            ring,
+            gossiper,
+            service,
+            replace=replace,
+            replace_without_majority=replace_without_majority,
+            rejoin=rejoin,
+            is_guest=is_guest,
         )
         exchange = self._exchange = RosterExchange(
             ring,
@@ -206,6 +214,8 @@ class ShardedNode:
         self._reporter = Reporter(ring, handoff, replica, gossiper=gossiper, store=store, keyspace=keyspace)
         self._log_limiter = LogLimiter()
         self._exit_stack = AsyncExitStack()
+        for executor in self._executors:
+            self._exit_stack.push_async_callback(asyncio.to_thread, executor.shutdown)
         self._start_task: asyncio.Task[None] | None = None
         self._stop_task: asyncio.Task[None] | None = None
         self.cluster_handler: Final = ClusterHandler(
@@ -217,11 +227,9 @@ class ShardedNode:
                 "Write": replica.write,
             }
         )
-        gossiper.add_service(service.register)
-        gossiper.add_service(self._add_cluster_service)
-        gossiper.add_service(self._add_admin_services)
-        gossiper.metrics.add_source(tuple, metrics.TEXTS)  # Only the help texts are needed.
-        gossiper.add_metadata(INITIAL_VALUES | INITIAL_PAUSE)
+        if not is_guest:
+            gossiper.add_service(self.register)
+            prepare_gossiper(gossiper)
 
     # --- lifecycle ---
 
@@ -255,6 +263,10 @@ class ShardedNode:
             await self.stop()
             raise
 
+    async def check_store(self) -> None:
+        """Raise the errors of :meth:`start` that depend only on the local store. The gossiper must have started."""
+        await self._ring.load()
+
     async def _start(self) -> None:
         await self._start_replica()
         await self._start_tasks()
@@ -262,15 +274,19 @@ class ShardedNode:
 
     async def _start_replica(self) -> None:
         stack, service = self._exit_stack, self.repair_service
-        for executor in self._executors:
-            stack.push_async_callback(asyncio.to_thread, executor.shutdown)
         stack.push_async_callback(self._ring.close)
         stack.push_async_callback(service.stop)
         stack.callback(self.cluster_handler.stop)
-        await self.gossiper.start()
-        stack.push_async_callback(self._stop_gossiper)
-        await self.gossiper.wait_joined()  # A node that has not found its cluster must not create a roster.
-        self.gossiper.metrics.add_source(service.metrics.samples, TEXTS)
+        # A node that has not found its cluster must not create a roster.
+        if self._is_guest:
+            await wait_for_join(self.gossiper)
+        else:
+            await self.gossiper.start()
+            stack.push_async_callback(self._stop_gossiper)
+            await self.gossiper.wait_joined()
+        remove_metrics = self.gossiper.metrics.add_source(service.metrics.samples, TEXTS)
+        if self._is_guest:  # The next start brings its own.
+            stack.callback(remove_metrics)
         stack.callback(self.gossiper.metrics.add_source(self._reporter.collect_samples))
         self._reporter.report_start()
         await stack.enter_async_context(service.pause.follow(self.gossiper))
@@ -324,7 +340,7 @@ class ShardedNode:
         self._ring.notify()
 
     async def _keep_reporting(self) -> None:
-        """Report even after a failure, because the application may reset the node's health."""
+        """Report even after a failure, which the node's health must show."""
         while not self._commands.has_left:
             await self._run_and_pause(self._report)
 
@@ -488,9 +504,26 @@ class ShardedNode:
                     yield row
             self._check_request(())
 
+    async def insert(self, values: Mapping[bytes, bytes]) -> int:
+        """Write the valid keys that have no row, so that any other write wins over them, and return their number."""
+        self._check_request(values)
+        return await self._coordinator.insert(values)
+
+    async def has_imported(self, fingerprint: int) -> bool:
+        """Return True if this node or a live peer knows that an import has finished."""
+        if fingerprint not in self.roster.imports:
+            await self._exchange.exchange_with_newcomers()
+            await self._exchange.exchange_with(self.roster.members)
+        return fingerprint in self.roster.imports
+
+    async def record_import(self, fingerprint: int) -> None:
+        """Record on this node and its live peers that an import has finished."""
+        await self._ring.record_import(fingerprint)
+        await self._exchange.exchange_with(self.roster.members)
+
     def _check_request(self, keys: Collection[bytes]) -> None:
         if reason := self._commands.stop_reason:
-            raise RequestError(reason, Reason.STOPPING)
+            raise RequestError(f"{reason}; repeat the request on another node", Reason.STOPPING)
         if len(keys) > KEYS_PER_REQUEST_MAX:
             message = f"a request may have {KEYS_PER_REQUEST_MAX} keys, got {len(keys)}; send smaller batches"
             raise RequestError(message, Reason.INVALID_REQUEST)
@@ -558,6 +591,10 @@ class ShardedNode:
             StoreFullError: The store has no room even for the roster. It needs none for rows.
         """
         await self._commands.decommission(force=force, timeout_seconds=timeout_seconds)
+
+    async def hand_off(self) -> str:
+        """Hand off all partitions for a gossiper that is leaving, and return the reason if it must stay."""
+        return await self._commands.hand_off()
 
     async def cancel_decommission(self) -> None:
         """Stop a decommission in progress, if there is one. The node takes its partitions back.
@@ -637,27 +674,17 @@ class ShardedNode:
 
     # --- listeners ---
 
-    def _add_cluster_service(self, server: grpc.aio.Server) -> None:
+    def register(self, server: grpc.aio.Server) -> None:
+        """Add the services for peers and operators to the gossiper's server."""
+        self.repair_service.register(server)
         register(require_tls(server, self.gossiper.credentials, (NODE,)), self.cluster_handler, CLUSTER_SERVICE)
-
-    def _add_admin_services(self, server: grpc.aio.Server) -> None:
         # The port opens before the roster is loaded, and until then a removal would bypass the roster's checks.
         server = require_ready(server, lambda: self._commands.is_started)
         ShardedGossipAdmin(self, self._application).register(server)
         ShardedRepairAdmin(self, self.repair_service, self.scheduler).register(server)
-        RingAdmin(self).register(server)
+        RingAdmin(self, has_typed_keys=self._is_guest).register(server)
 
     def _start_page(self) -> None:
-        try:
-            if self._listen_web is not None:
-                self.web_address = self._serve_page(self._listen_web)
-        except (ListenError, ValueError) as error:
-            raise ClusterError(f"listen_web: {error}") from None
-
-    def _serve_page(self, address: str) -> str:
-        from gossiper.web import WebPage  # noqa: PLC0415 - saves memory when the page is disabled
-        from peerkit.http import WebListener  # noqa: PLC0415 - saves memory when the page is disabled
-
         loop = asyncio.get_running_loop()
 
         def fetch(build: Callable[[], Coroutine[None, None, object]]) -> object:
@@ -672,10 +699,23 @@ class ShardedNode:
         async def describe_repairs() -> object:
             return await build_repair_overview(self.repair_service, self.scheduler)
 
-        page = WebPage(self.gossiper, repairs=partial(fetch, describe_repairs), ring=partial(fetch, describe_ring))
-        listener = WebListener(page, address)
-        self._exit_stack.push_async_callback(asyncio.to_thread, listener.close)
-        return listener.address
+        sections = {"repairs": partial(fetch, describe_repairs), "ring": partial(fetch, describe_ring)}
+        self.gossiper.environment.page_sections.update(sections)
+        if self._listen_web is not None:
+            from gossiper.web import WebListener, WebPage  # noqa: PLC0415 - saves memory when the page is disabled
+
+            try:
+                listener = WebListener(WebPage(self.gossiper), self._listen_web)
+            except (ListenError, ValueError) as error:
+                raise ClusterError(f"listen_web: {error}") from None
+            self._exit_stack.push_async_callback(asyncio.to_thread, listener.close)
+            self.web_address = listener.address
+
+
+def prepare_gossiper(gossiper: AsyncGossiper) -> None:
+    """Give a gossiper the values and the help texts of a sharded node, before its first start."""
+    gossiper.metrics.add_source(tuple, metrics.TEXTS)
+    gossiper.add_metadata(INITIAL_VALUES | INITIAL_PAUSE | dict(gossiper.config.metadata))
 
 
 async def _cancel_all(tasks: Collection[asyncio.Task[None]]) -> None:
@@ -693,6 +733,6 @@ def _check_bytes(name: str, data: object, bytes_min: int, bytes_max: int) -> Non
         )
 
 
-def _complete_config(config: RepairConfig, data_dir: Path) -> RepairConfig:
+def _complete_config(config: RepairConfig, data_dir: Path | None) -> RepairConfig:
     """Return ``config`` with the node's versions, and with ``data_dir`` unless it has one."""
     return replace(config, data_dir=config.data_dir or data_dir, version_at=version_at, version_time=version_to_seconds)

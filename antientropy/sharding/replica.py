@@ -19,7 +19,7 @@ import grpc
 
 from antientropy.core.rows import Row
 from antientropy.core.tokens import PARTITION_RANGES, PARTITIONS, TokenRange
-from antientropy.errors import PeerMessageError, StoreError
+from antientropy.errors import PeerMessageError, RowRejectedError, StoreError
 from antientropy.limits import KEY_BYTES_MAX
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replicas.indexed import in_thread
@@ -31,6 +31,7 @@ from antientropy.sharding.limits import PAGE_ROWS_MAX, RESULT_BYTES_MAX, ROWS_PE
 from antientropy.sharding.ring import Ring
 from antientropy.sharding.v1 import cluster_pb2 as pb
 from antientropy.stores.base import RowStore
+from antientropy.stores.threads import run_blocking
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.metrics import Metrics
 
@@ -150,6 +151,8 @@ class LocalReplica:
                 # For point reads from memory, switching threads would take longer than the read.
                 if operation.kind == ReadOperation.KIND_SCAN:
                     result = await asyncio.to_thread(self._read_rows, operation)
+                elif operation.kind == ReadOperation.KIND_ROWS and self._store.has_blocking_reads:
+                    result = await run_blocking(self._read_rows, operation)
                 else:
                     result = self._read_rows(operation)
             except StoreError as error:
@@ -224,8 +227,9 @@ class LocalReplica:
             rejected = set(await in_thread(self._executor, self._store.write, rows, write_backs))
         except StoreError as error:
             self._metrics.increment("kvstore_commit_failures_total")
-            self._disk_error, self._failed_at = f"writes are failing: {error}", now()
-            self._has_last_write_failed = True
+            if not isinstance(error, RowRejectedError):  # One bad value must not make all of its replicas unready.
+                self._disk_error, self._failed_at = f"writes are failing: {error}", now()
+                self._has_last_write_failed = True
             raise self._report_failure("a write", error) from None
         self._metrics.increment("kvstore_commit_seconds_total", now() - started_at)
         self._has_last_write_failed = False

@@ -32,9 +32,9 @@ _BLOCKED_INTERVALS_MAX: Final = 10
 #: The minimum time between two publications of the store's size, in gossip intervals.
 _LOAD_INTERVALS: Final = 10
 #: The health reason of a node that lacks rows, but is not blocked. It never varies, because every change is an event.
-_LOADING_REASON: Final = "the store is loading its partitions"
-#: The start of every other health reason that this module sets. The remaining reasons belong to the application.
-_ERROR_PREFIX: Final = "store: "  # `nodetool drain` recognizes this prefix, also on nodes of another release.
+LOADING_REASON: Final = "the store is loading its partitions"
+#: The start of every other health reason that this module sets.
+ERROR_PREFIX: Final = "store: "  # `nodetool drain` recognizes this prefix, also on nodes of another release.
 
 
 class Reporter:
@@ -61,12 +61,13 @@ class Reporter:
         self._log_limiter = LogLimiter()
         self._blocked_since: float | None = None
         self._load_due_at = 0.0
+        self._loads: tuple[str | None, ...] = (INITIAL_VALUES["LOAD"],)
         self._health_reason = ""
         self._gauges: list[Sample] = []
 
     def report_start(self) -> None:
         """Keep requests away from a node that has not opened its roster yet."""
-        self._set_health(_LOADING_REASON)
+        self._set_health(LOADING_REASON)
 
     async def report(self, failure: str | None) -> None:
         """Report the current state. ``failure`` is the reason why the node has stopped working, if it has.
@@ -85,9 +86,12 @@ class Reporter:
         self._set_health(self._describe_health(failure))
         self._set_gauges(status)
         values = {JOINING_KEY: "1" if ring.is_joining else "0"}
-        if now >= self._load_due_at and not failure:
+        view = self._gossiper.member(self._gossiper.endpoint)
+        # An application may publish a load of its own.
+        if now >= self._load_due_at and not failure and view is not None and view.get("LOAD") in self._loads:
             self._load_due_at = now + _LOAD_INTERVALS * interval_seconds
             values["LOAD"] = f"{await asyncio.to_thread(lambda: self._store.stored_bytes):.9e}"
+            self._loads = view.get("LOAD"), values["LOAD"]
         with suppress(GossipError):  # An operator may have drained the node.
             await publish_changes(self._gossiper, values)
         await self._replica.probe_disk()
@@ -100,21 +104,14 @@ class Reporter:
         stays ready, because all nodes may do that at the same time.
         """
         if error := failure or self._replica.disk_error:
-            return _ERROR_PREFIX + error
+            return ERROR_PREFIX + error
         if not self._ring.is_joining:
             return ""
-        return _ERROR_PREFIX + self.lasting_blocker if self.lasting_blocker else _LOADING_REASON
+        return ERROR_PREFIX + self.lasting_blocker if self.lasting_blocker else LOADING_REASON
 
     def _set_health(self, reason: str) -> None:
-        gossiper = self._gossiper
-        with suppress(GossipError):  # An operator may have drained the node, or it may be leaving.
-            view = gossiper.member(gossiper.endpoint)
-            if view is None or not (view.serving or view.health_reason.startswith((_LOADING_REASON, _ERROR_PREFIX))):
-                return
-            if reason and (view.serving or reason != self._health_reason):
-                gossiper.set_health(serving=False, reason=reason)
-            elif not reason and not view.serving:
-                gossiper.set_health(serving=True)
+        if reason != self._health_reason:
+            self._gossiper.environment.set_obstacle(reason)
             self._health_reason = reason
 
     def _set_gauges(self, status: HandoffStatus) -> None:

@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import contextmanager
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
 
 import numpy as np
@@ -89,7 +88,6 @@ class Ring(Membership):
         store: The store that holds the rows and the roster.
         executor: The executor for writes to the store's metadata.
         configured_factor: The replication factor that the cluster must have, or None to accept any.
-        data_dir: The gossiper's data directory.
     """
 
     def __init__(
@@ -98,7 +96,6 @@ class Ring(Membership):
         store: RowStore,
         executor: Executor,
         configured_factor: int | None,
-        data_dir: Path,
     ) -> None:
         self._configured_factor = configured_factor
         self._gossiper = gossiper
@@ -124,7 +121,7 @@ class Ring(Membership):
         """The reason why this node cannot join the cluster that it has found, or an empty string."""
         self.save_error = ""
         """The error of the last change to the roster if the store had no room for it, or an empty string."""
-        self._marker = CommitMarker(data_dir, store)
+        self._marker = CommitMarker(gossiper, store)
 
     async def load(self) -> tuple[Roster, bool]:
         """Return the stored roster, and whether this node has run before. The gossiper must have started.
@@ -203,7 +200,7 @@ class Ring(Membership):
             if self._store.row_count:
                 raise ClusterError(
                     "the store has rows, but has never been part of a sharded cluster; start with an empty store, and "
-                    "write the rows through the node"
+                    "bring the rows in from elsewhere with import_rows() or kvstore load"
                 )
             self._store.write_metadata(HOST_ID_KEY, host_id.encode())
             return Roster()
@@ -355,6 +352,12 @@ class Ring(Membership):
     async def mark_used(self) -> None:
         """Record that the cluster, if it has been created, is being written to, as :meth:`update` does."""
         await self.update(lambda roster: replace(roster, is_used=bool(roster.created_at)))
+
+    async def record_import(self, fingerprint: int) -> None:
+        """Record that the rows with ``fingerprint`` have been imported, as :meth:`update` does."""
+        await self.update(
+            lambda roster: roster.merge(Roster(imports=frozenset({fingerprint}))).with_member(self.member)
+        )
 
     async def remove(self, removals: Roster) -> None:
         """Apply the removals of other members that ``removals`` lists, as :meth:`update` does."""

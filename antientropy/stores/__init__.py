@@ -1,1 +1,1 @@
-"""The LMDB store and the in-memory store."""
+"""The row stores: in LMDB, in memory, and in an application's database."""

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from antientropy.stores.base import RowStore
 from peerkit.tasks import DaemonPool
 
 Result = TypeVar("Result")
@@ -24,3 +25,11 @@ async def run_blocking(function: Callable[..., Result], *arguments: object) -> R
             raise RuntimeError(repr(error)) from error
 
     return await asyncio.get_running_loop().run_in_executor(application_threads, call)
+
+
+async def start_store(store: RowStore, cluster_name: str) -> None:
+    """Claim and load a store whose first use would otherwise block the event loop. This is idempotent."""
+    if store.has_blocking_reads:
+        store.use_running_loop()
+        await run_blocking(store.claim, cluster_name)
+        await run_blocking(lambda: store.row_count)

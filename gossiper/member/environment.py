@@ -27,6 +27,10 @@ class Environment:
         handoffs: The steps whose failure prevents a leave. Add one before the start, so that no leave overtakes it.
         handovers: The idempotent steps that precede a drain or a leave of this start, and cannot prevent it.
         list_refusing_seeds: A function that returns the seeds on other hosts that run with other credentials.
+        claims: The blocking steps that precede each start. Each may return the host ID for a member that has none yet.
+        set_obstacle: A function that takes the reason why an attachment cannot serve, or an empty string. The member is
+            then not ready, but unlike with ``withhold_readiness``, its start does not wait.
+        page_sections: The functions that return the parts "ring" and "repairs" of the status page. They may block.
     """
 
     memory_network: MemoryNetwork | None
@@ -37,3 +41,6 @@ class Environment:
     handoffs: list[Handoff]
     handovers: list[Handoff]
     list_refusing_seeds: Callable[[], list[str]]
+    claims: list[Callable[[], str | None]]
+    set_obstacle: Callable[[str], None]
+    page_sections: dict[str, Callable[[], object]]

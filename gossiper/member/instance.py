@@ -89,6 +89,10 @@ class Instance:
                 runner.watchdog.monitor_loop(self._application_loop, max(1.0, runner.config.acceptable_pause_seconds))
         self._register_exit_handler()  # A blocking start() that is interrupted returns before the stop has finished.
         try:
+            for claim in self._registrations.claims:
+                runner.files.default_host_id = await asyncio.to_thread(claim)
+            if self.stage is not Stage.STARTING:
+                raise NotRunningError("the gossiper was stopped while it was starting")  # noqa: TRY301 - stop() must follow
             await self._loop.run(runner.start)
             await self.attachments.start()
             await self._loop.run(self._finish_start, standby=standby)

@@ -98,6 +98,9 @@ class Supervisor:
             self.current.handoffs,
             self.current.handovers,
             lambda: self.current.runner.outbound.list_refusing_seeds(),  # noqa: PLW0108 - the runner changes
+            self.registrations.claims,
+            lambda reason: self.loop.call(self.current.runner.health.set_obstacle, reason),
+            self.registrations.page_sections,
         )
 
     def _build_instance(self, config: GossipConfig) -> Instance:

@@ -27,7 +27,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from importlib import resources
 from itertools import starmap
 from typing import TYPE_CHECKING, Any, Final
@@ -86,15 +86,16 @@ class WebPage(RequestGuard):
     Args:
         member: The member whose view of the cluster is shown.
         repairs: A function that returns the repair status of the application's token ranges. It may block.
-        ring: A function that returns the partitions of each member of a sharded cluster. It may block.
+        ring: A function that returns the partitions of each member of a sharded cluster. It may block. By default,
+            both come from the member's sharded store, if it has one.
     """
 
     def __init__(
         self,
         member: AsyncGossiper | Gossiper,
         *,
-        repairs: Callable[[], object] = lambda: None,
-        ring: Callable[[], object] = lambda: None,
+        repairs: Callable[[], object] | None = None,
+        ring: Callable[[], object] | None = None,
     ) -> None:
         config = member.config
         own_hosts = [address.rpartition(":")[0] for address in (config.listen, config.advertise) if address]
@@ -103,8 +104,10 @@ class WebPage(RequestGuard):
         self._member = member if isinstance(member, AsyncGossiper) else member._member  # noqa: SLF001 - the same member
         self._supervisor = member._supervisor  # noqa: SLF001 - internal to the library
         self._views_cache = _BackgroundCache(self._collect_views)
-        self._repairs_cache = _BackgroundCache(repairs)
-        self._ring_cache = _BackgroundCache(lambda: self._record_handoffs(ring()))
+        self._repairs_cache = _BackgroundCache(repairs or partial(self._read_section, "repairs"))
+        self._ring_cache = _BackgroundCache(
+            lambda: self._record_handoffs(ring() if ring else self._read_section("ring"))
+        )
         self._handoff_states: dict[str, str] = {}
         self._handoffs_read_at = float("-inf")
         self._history = EventHistory()
@@ -254,6 +257,9 @@ class WebPage(RequestGuard):
                 for view in members
             ],
         }
+
+    def _read_section(self, name: str) -> object:
+        return self._node.environment.page_sections.get(name, lambda: None)()
 
     def _record_handoffs(self, ring: Any) -> object:
         """Add an event for each member whose handoff state differs from the previous call, and return ``ring``."""

@@ -25,6 +25,7 @@ from gossiper_tools.nodetool.errors import (
     UnsupportedServiceError,
     WrongClusterError,
 )
+from gossiper_tools.nodetool.keys import Key, encode_key
 from gossiper_tools.nodetool.render import to_single_line
 from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.rpc.failures import Cause, classify_failure, describe_connection_error
@@ -120,6 +121,10 @@ class NodeClient:
     def call_map(self, method: str, **fields: Any) -> Any:
         """Call a ``MapAdminService`` method, which only the members with a shared map have."""
         return self._call(MapAdminServiceStub(self._channel), "shared maps", method, 0.0, fields)
+
+    def fetch_endpoints(self, keyspace: str, key: Key) -> Any:
+        """Return the token and the replicas of a key in a sharded store."""
+        return self.call_ring("GetEndpoints", keyspace=keyspace, key=encode_key(key), key_type=type(key).__name__)
 
     def describe_ring(self, keyspace: str = "") -> ring_pb2.DescribeRingResponse | None:
         """Return the node's view of the partitions, or None if it is not a node of kvstore."""

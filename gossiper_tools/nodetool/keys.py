@@ -21,10 +21,10 @@ def compute_token(key: Key, *, is_typed: bool) -> int:
     return xxh3_64_intdigest(prefix + encode_key(key))
 
 
-def list_possible_tokens(argument: str, *, is_typed: bool) -> list[int]:
-    """Return the token of each key that a command-line argument can mean, in ascending order."""
-    keys: list[Key] = [argument, encode_key(argument)]
-    if is_typed:
-        with suppress(ValueError):
-            keys.append(int(argument))
-    return sorted({compute_token(key, is_typed=is_typed) for key in keys})
+def list_possible_keys(argument: str) -> list[Key]:
+    """Return each key that a command-line argument can mean, starting with its bytes."""
+    keys: list[Key] = [encode_key(argument)]
+    with suppress(ValueError):  # An argument that is not UTF-8 is neither text nor a number.
+        keys.append(encode_key(argument).decode())
+        keys.append(int(argument))
+    return keys

@@ -279,6 +279,6 @@ def getendpoints(options: Options, words: tuple[str, ...], *, is_hex: bool, is_i
         if node.describe_ring(keyspace) is None:
             _show_placement_endpoints(options, _fetch_placement(node, keyspace), key)
         else:
-            _check_key_type(key, is_typed=False)
-            key = encode_key(key)
-            _show_kvstore_endpoints(options, node.call_ring("GetEndpoints", keyspace=keyspace, key=key), key)
+            response = node.fetch_endpoints(keyspace, key)
+            _check_key_type(key, is_typed=response.has_typed_keys)
+            _show_kvstore_endpoints(options, response, encode_key(key))

@@ -21,7 +21,7 @@ from example_programs import EXAMPLES, Programs
 from postgres import run_postgres
 from releases import extract_last_release
 
-from antientropy.replicas.system_table import read_store_id
+from antientropy.stores.system_table import read_store_id
 from gossiper import Gossiper
 
 pytestmark = pytest.mark.slow

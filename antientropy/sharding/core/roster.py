@@ -74,7 +74,7 @@ from typing import Final
 from antientropy.core.tokens import PARTITIONS
 from antientropy.sharding.core.placement import Candidate, assign_owners
 from antientropy.sharding.core.quorum import View
-from antientropy.sharding.limits import REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
+from antientropy.sharding.limits import IMPORTS_MAX, REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
 
 #: The number of holders that must list a new one. With two, either of them may be removed immediately afterward.
 SPONSORS: Final = 2
@@ -187,6 +187,8 @@ class Roster:
     """Whether the cluster has been written to. No member stores a row before its roster says so."""
     recreated_at: int = 0
     """The time in microseconds since the epoch at which an operator last accepted a loss, or 0."""
+    imports: frozenset[int] = frozenset()
+    """The fingerprint of the rows of each import that has finished."""
 
     def is_removed(self, member: Member) -> bool:
         """Return True if the store that ``member`` describes has been removed from the cluster."""
@@ -201,7 +203,8 @@ class Roster:
         ruling = max(
             self, other, key=lambda roster: (roster.identity, roster.factor_sequence, roster.replication_factor)
         )
-        return replace(ruling, members=members, removed=removed, is_used=self.is_used or other.is_used)
+        is_used, imports = self.is_used or other.is_used, frozenset(sorted(self.imports | other.imports)[:IMPORTS_MAX])
+        return replace(ruling, members=members, removed=removed, is_used=is_used, imports=imports)
 
     @property
     def identity(self) -> tuple[int, int]:

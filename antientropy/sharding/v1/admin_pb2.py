@@ -16,17 +16,17 @@ _sym_db = _symbol_database.Default()
 from antientropy.v1 import admin_pb2 as antientropy_dot_v1_dot_admin__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#antientropy/sharding/v1/admin.proto\x12\nkvstore.v1\x1a\x1a\x61ntientropy/v1/admin.proto\"\'\n\x13\x44\x65scribeRingRequest\x12\x10\n\x08keyspace\x18\x01 \x01(\t\"\xf1\x01\n\x14\x44\x65scribeRingResponse\x12\x10\n\x08keyspace\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\x12\x1a\n\x12replication_factor\x18\x03 \x01(\r\x12\'\n\x07members\x18\x04 \x03(\x0b\x32\x16.kvstore.v1.RingMember\x12)\n\npartitions\x18\x05 \x03(\x0b\x32\x15.kvstore.v1.Partition\x12$\n\x07handoff\x18\x06 \x01(\x0b\x32\x13.kvstore.v1.Handoff\x12\x0f\n\x07host_id\x18\x07 \x01(\t\x12\x0f\n\x07\x66\x61ilure\x18\x08 \x01(\t\"\xe9\x01\n\nRingMember\x12\x0f\n\x07host_id\x18\x01 \x01(\t\x12\x10\n\x08\x65ndpoint\x18\x02 \x01(\t\x12\x12\n\ndatacenter\x18\x03 \x01(\t\x12\x0c\n\x04rack\x18\x04 \x01(\t\x12\r\n\x05\x61live\x18\x05 \x01(\x08\x12&\n\x05state\x18\x06 \x01(\x0e\x32\x17.kvstore.v1.MemberState\x12\x1a\n\x12replication_factor\x18\x07 \x01(\r\x12\x13\n\x0bowned_count\x18\x08 \x01(\r\x12\x16\n\x0eincoming_count\x18\t \x01(\r\x12\x16\n\x0eoutgoing_count\x18\n \x01(\r\"\xa1\x01\n\tPartition\x12\x11\n\tpartition\x18\x01 \x01(\r\x12/\n\x0btoken_range\x18\x02 \x01(\x0b\x32\x1a.antientropy.v1.TokenRange\x12.\n\x08replicas\x18\x03 \x03(\x0b\x32\x1c.kvstore.v1.PartitionReplica\x12\x0c\n\x04lost\x18\x04 \x01(\x08\x12\x12\n\nhas_quorum\x18\x05 \x01(\x08\"m\n\x10PartitionReplica\x12\x10\n\x08\x65ndpoint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\x08\x12)\n\x05state\x18\x03 \x01(\x0e\x32\x1a.kvstore.v1.PartitionState\x12\r\n\x05\x61live\x18\x04 \x01(\x08\"\xb1\x02\n\x07Handoff\x12\x13\n\x0bowned_count\x18\x01 \x01(\r\x12\x16\n\x0eincoming_count\x18\x02 \x01(\r\x12\x16\n\x0eoutgoing_count\x18\x03 \x01(\r\x12\x15\n\rrows_streamed\x18\x04 \x01(\x04\x12\x14\n\x0crows_dropped\x18\x05 \x01(\x04\x12\x0f\n\x07\x62locker\x18\x06 \x01(\t\x12\x11\n\trepair_id\x18\x07 \x01(\t\x12\x14\n\x0crepair_ratio\x18\x08 \x01(\x01\x12\x11\n\twaits_for\x18\t \x03(\t\x12\x18\n\x10unreceived_count\x18\n \x01(\r\x12\x17\n\x0frows_per_second\x18\x0b \x01(\x01\x12\x1e\n\x11remaining_seconds\x18\x0c \x01(\x01H\x00\x88\x01\x01\x42\x14\n\x12_remaining_seconds\"\x9d\x01\n\rHandoffUpdate\x12\x10\n\x08\x65ndpoint\x18\x01 \x01(\t\x12$\n\x07handoff\x18\x02 \x01(\x0b\x32\x13.kvstore.v1.Handoff\x12\x0c\n\x04\x64one\x18\x03 \x01(\x08\x12\x14\n\x0crows_dropped\x18\x04 \x01(\x04\x12\x16\n\x0einformed_peers\x18\x05 \x03(\t\x12\x18\n\x10uninformed_peers\x18\x06 \x03(\t\"4\n\x13GetEndpointsRequest\x12\x10\n\x08keyspace\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\"`\n\x14GetEndpointsResponse\x12\r\n\x05token\x18\x01 \x01(\x06\x12(\n\tpartition\x18\x02 \x01(\x0b\x32\x15.kvstore.v1.Partition\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x08\"$\n\x13\x44\x65\x63ommissionRequest\x12\r\n\x05\x66orce\x18\x01 \x01(\x08\"\x1b\n\x19\x43\x61ncelDecommissionRequest\"?\n\x1a\x43\x61ncelDecommissionResponse\x12\x10\n\x08\x65ndpoint\x18\x01 \x01(\t\x12\x0f\n\x07\x63hanged\x18\x02 \x01(\x08\"\"\n\x0e\x43leanupRequest\x12\x10\n\x08keyspace\x18\x01 \x01(\t\"/\n\x19RecreatePartitionsRequest\x12\x12\n\npartitions\x18\x01 \x03(\r\"I\n\x1aRecreatePartitionsResponse\x12\x17\n\x0frecreated_count\x18\x01 \x01(\r\x12\x12\n\nlost_count\x18\x02 \x01(\r\"9\n\x1bSetReplicationFactorRequest\x12\x1a\n\x12replication_factor\x18\x01 \x01(\r\"/\n\x1cSetReplicationFactorResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08*\x91\x01\n\x0bMemberState\x12\x1c\n\x18MEMBER_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13MEMBER_STATE_NORMAL\x10\x01\x12\x18\n\x14MEMBER_STATE_JOINING\x10\x02\x12\x18\n\x14MEMBER_STATE_LEAVING\x10\x03\x12\x17\n\x13MEMBER_STATE_MOVING\x10\x04*\xc3\x01\n\x0ePartitionState\x12\x1f\n\x1bPARTITION_STATE_UNSPECIFIED\x10\x00\x12\x18\n\x14PARTITION_STATE_NONE\x10\x01\x12\x1d\n\x19PARTITION_STATE_ENROLLING\x10\x02\x12\x1b\n\x17PARTITION_STATE_FILLING\x10\x03\x12\x1c\n\x18PARTITION_STATE_COMPLETE\x10\x04\x12\x1c\n\x18PARTITION_STATE_DRAINING\x10\x05\x32\xff\x04\n\x10RingAdminService\x12Q\n\x0c\x44\x65scribeRing\x12\x1f.kvstore.v1.DescribeRingRequest\x1a .kvstore.v1.DescribeRingResponse\x12Q\n\x0cGetEndpoints\x12\x1f.kvstore.v1.GetEndpointsRequest\x1a .kvstore.v1.GetEndpointsResponse\x12L\n\x0c\x44\x65\x63ommission\x12\x1f.kvstore.v1.DecommissionRequest\x1a\x19.kvstore.v1.HandoffUpdate0\x01\x12\x63\n\x12\x43\x61ncelDecommission\x12%.kvstore.v1.CancelDecommissionRequest\x1a&.kvstore.v1.CancelDecommissionResponse\x12\x42\n\x07\x43leanup\x12\x1a.kvstore.v1.CleanupRequest\x1a\x19.kvstore.v1.HandoffUpdate0\x01\x12\x63\n\x12RecreatePartitions\x12%.kvstore.v1.RecreatePartitionsRequest\x1a&.kvstore.v1.RecreatePartitionsResponse\x12i\n\x14SetReplicationFactor\x12\'.kvstore.v1.SetReplicationFactorRequest\x1a(.kvstore.v1.SetReplicationFactorResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#antientropy/sharding/v1/admin.proto\x12\nkvstore.v1\x1a\x1a\x61ntientropy/v1/admin.proto\"\'\n\x13\x44\x65scribeRingRequest\x12\x10\n\x08keyspace\x18\x01 \x01(\t\"\xf1\x01\n\x14\x44\x65scribeRingResponse\x12\x10\n\x08keyspace\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\x12\x1a\n\x12replication_factor\x18\x03 \x01(\r\x12\'\n\x07members\x18\x04 \x03(\x0b\x32\x16.kvstore.v1.RingMember\x12)\n\npartitions\x18\x05 \x03(\x0b\x32\x15.kvstore.v1.Partition\x12$\n\x07handoff\x18\x06 \x01(\x0b\x32\x13.kvstore.v1.Handoff\x12\x0f\n\x07host_id\x18\x07 \x01(\t\x12\x0f\n\x07\x66\x61ilure\x18\x08 \x01(\t\"\xe9\x01\n\nRingMember\x12\x0f\n\x07host_id\x18\x01 \x01(\t\x12\x10\n\x08\x65ndpoint\x18\x02 \x01(\t\x12\x12\n\ndatacenter\x18\x03 \x01(\t\x12\x0c\n\x04rack\x18\x04 \x01(\t\x12\r\n\x05\x61live\x18\x05 \x01(\x08\x12&\n\x05state\x18\x06 \x01(\x0e\x32\x17.kvstore.v1.MemberState\x12\x1a\n\x12replication_factor\x18\x07 \x01(\r\x12\x13\n\x0bowned_count\x18\x08 \x01(\r\x12\x16\n\x0eincoming_count\x18\t \x01(\r\x12\x16\n\x0eoutgoing_count\x18\n \x01(\r\"\xa1\x01\n\tPartition\x12\x11\n\tpartition\x18\x01 \x01(\r\x12/\n\x0btoken_range\x18\x02 \x01(\x0b\x32\x1a.antientropy.v1.TokenRange\x12.\n\x08replicas\x18\x03 \x03(\x0b\x32\x1c.kvstore.v1.PartitionReplica\x12\x0c\n\x04lost\x18\x04 \x01(\x08\x12\x12\n\nhas_quorum\x18\x05 \x01(\x08\"m\n\x10PartitionReplica\x12\x10\n\x08\x65ndpoint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\x08\x12)\n\x05state\x18\x03 \x01(\x0e\x32\x1a.kvstore.v1.PartitionState\x12\r\n\x05\x61live\x18\x04 \x01(\x08\"\xb1\x02\n\x07Handoff\x12\x13\n\x0bowned_count\x18\x01 \x01(\r\x12\x16\n\x0eincoming_count\x18\x02 \x01(\r\x12\x16\n\x0eoutgoing_count\x18\x03 \x01(\r\x12\x15\n\rrows_streamed\x18\x04 \x01(\x04\x12\x14\n\x0crows_dropped\x18\x05 \x01(\x04\x12\x0f\n\x07\x62locker\x18\x06 \x01(\t\x12\x11\n\trepair_id\x18\x07 \x01(\t\x12\x14\n\x0crepair_ratio\x18\x08 \x01(\x01\x12\x11\n\twaits_for\x18\t \x03(\t\x12\x18\n\x10unreceived_count\x18\n \x01(\r\x12\x17\n\x0frows_per_second\x18\x0b \x01(\x01\x12\x1e\n\x11remaining_seconds\x18\x0c \x01(\x01H\x00\x88\x01\x01\x42\x14\n\x12_remaining_seconds\"\x9d\x01\n\rHandoffUpdate\x12\x10\n\x08\x65ndpoint\x18\x01 \x01(\t\x12$\n\x07handoff\x18\x02 \x01(\x0b\x32\x13.kvstore.v1.Handoff\x12\x0c\n\x04\x64one\x18\x03 \x01(\x08\x12\x14\n\x0crows_dropped\x18\x04 \x01(\x04\x12\x16\n\x0einformed_peers\x18\x05 \x03(\t\x12\x18\n\x10uninformed_peers\x18\x06 \x03(\t\"F\n\x13GetEndpointsRequest\x12\x10\n\x08keyspace\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x10\n\x08key_type\x18\x03 \x01(\t\"x\n\x14GetEndpointsResponse\x12\r\n\x05token\x18\x01 \x01(\x06\x12(\n\tpartition\x18\x02 \x01(\x0b\x32\x15.kvstore.v1.Partition\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x08\x12\x16\n\x0ehas_typed_keys\x18\x04 \x01(\x08\"$\n\x13\x44\x65\x63ommissionRequest\x12\r\n\x05\x66orce\x18\x01 \x01(\x08\"\x1b\n\x19\x43\x61ncelDecommissionRequest\"?\n\x1a\x43\x61ncelDecommissionResponse\x12\x10\n\x08\x65ndpoint\x18\x01 \x01(\t\x12\x0f\n\x07\x63hanged\x18\x02 \x01(\x08\"\"\n\x0e\x43leanupRequest\x12\x10\n\x08keyspace\x18\x01 \x01(\t\"/\n\x19RecreatePartitionsRequest\x12\x12\n\npartitions\x18\x01 \x03(\r\"I\n\x1aRecreatePartitionsResponse\x12\x17\n\x0frecreated_count\x18\x01 \x01(\r\x12\x12\n\nlost_count\x18\x02 \x01(\r\"9\n\x1bSetReplicationFactorRequest\x12\x1a\n\x12replication_factor\x18\x01 \x01(\r\"/\n\x1cSetReplicationFactorResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08*\x91\x01\n\x0bMemberState\x12\x1c\n\x18MEMBER_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13MEMBER_STATE_NORMAL\x10\x01\x12\x18\n\x14MEMBER_STATE_JOINING\x10\x02\x12\x18\n\x14MEMBER_STATE_LEAVING\x10\x03\x12\x17\n\x13MEMBER_STATE_MOVING\x10\x04*\xc3\x01\n\x0ePartitionState\x12\x1f\n\x1bPARTITION_STATE_UNSPECIFIED\x10\x00\x12\x18\n\x14PARTITION_STATE_NONE\x10\x01\x12\x1d\n\x19PARTITION_STATE_ENROLLING\x10\x02\x12\x1b\n\x17PARTITION_STATE_FILLING\x10\x03\x12\x1c\n\x18PARTITION_STATE_COMPLETE\x10\x04\x12\x1c\n\x18PARTITION_STATE_DRAINING\x10\x05\x32\xff\x04\n\x10RingAdminService\x12Q\n\x0c\x44\x65scribeRing\x12\x1f.kvstore.v1.DescribeRingRequest\x1a .kvstore.v1.DescribeRingResponse\x12Q\n\x0cGetEndpoints\x12\x1f.kvstore.v1.GetEndpointsRequest\x1a .kvstore.v1.GetEndpointsResponse\x12L\n\x0c\x44\x65\x63ommission\x12\x1f.kvstore.v1.DecommissionRequest\x1a\x19.kvstore.v1.HandoffUpdate0\x01\x12\x63\n\x12\x43\x61ncelDecommission\x12%.kvstore.v1.CancelDecommissionRequest\x1a&.kvstore.v1.CancelDecommissionResponse\x12\x42\n\x07\x43leanup\x12\x1a.kvstore.v1.CleanupRequest\x1a\x19.kvstore.v1.HandoffUpdate0\x01\x12\x63\n\x12RecreatePartitions\x12%.kvstore.v1.RecreatePartitionsRequest\x1a&.kvstore.v1.RecreatePartitionsResponse\x12i\n\x14SetReplicationFactor\x12\'.kvstore.v1.SetReplicationFactorRequest\x1a(.kvstore.v1.SetReplicationFactorResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'antientropy.sharding.v1.admin_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_MEMBERSTATE']._serialized_start=1896
-  _globals['_MEMBERSTATE']._serialized_end=2041
-  _globals['_PARTITIONSTATE']._serialized_start=2044
-  _globals['_PARTITIONSTATE']._serialized_end=2239
+  _globals['_MEMBERSTATE']._serialized_start=1938
+  _globals['_MEMBERSTATE']._serialized_end=2083
+  _globals['_PARTITIONSTATE']._serialized_start=2086
+  _globals['_PARTITIONSTATE']._serialized_end=2281
   _globals['_DESCRIBERINGREQUEST']._serialized_start=79
   _globals['_DESCRIBERINGREQUEST']._serialized_end=118
   _globals['_DESCRIBERINGRESPONSE']._serialized_start=121
@@ -42,25 +42,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_HANDOFFUPDATE']._serialized_start=1184
   _globals['_HANDOFFUPDATE']._serialized_end=1341
   _globals['_GETENDPOINTSREQUEST']._serialized_start=1343
-  _globals['_GETENDPOINTSREQUEST']._serialized_end=1395
-  _globals['_GETENDPOINTSRESPONSE']._serialized_start=1397
-  _globals['_GETENDPOINTSRESPONSE']._serialized_end=1493
-  _globals['_DECOMMISSIONREQUEST']._serialized_start=1495
-  _globals['_DECOMMISSIONREQUEST']._serialized_end=1531
-  _globals['_CANCELDECOMMISSIONREQUEST']._serialized_start=1533
-  _globals['_CANCELDECOMMISSIONREQUEST']._serialized_end=1560
-  _globals['_CANCELDECOMMISSIONRESPONSE']._serialized_start=1562
-  _globals['_CANCELDECOMMISSIONRESPONSE']._serialized_end=1625
-  _globals['_CLEANUPREQUEST']._serialized_start=1627
-  _globals['_CLEANUPREQUEST']._serialized_end=1661
-  _globals['_RECREATEPARTITIONSREQUEST']._serialized_start=1663
-  _globals['_RECREATEPARTITIONSREQUEST']._serialized_end=1710
-  _globals['_RECREATEPARTITIONSRESPONSE']._serialized_start=1712
-  _globals['_RECREATEPARTITIONSRESPONSE']._serialized_end=1785
-  _globals['_SETREPLICATIONFACTORREQUEST']._serialized_start=1787
-  _globals['_SETREPLICATIONFACTORREQUEST']._serialized_end=1844
-  _globals['_SETREPLICATIONFACTORRESPONSE']._serialized_start=1846
-  _globals['_SETREPLICATIONFACTORRESPONSE']._serialized_end=1893
-  _globals['_RINGADMINSERVICE']._serialized_start=2242
-  _globals['_RINGADMINSERVICE']._serialized_end=2881
+  _globals['_GETENDPOINTSREQUEST']._serialized_end=1413
+  _globals['_GETENDPOINTSRESPONSE']._serialized_start=1415
+  _globals['_GETENDPOINTSRESPONSE']._serialized_end=1535
+  _globals['_DECOMMISSIONREQUEST']._serialized_start=1537
+  _globals['_DECOMMISSIONREQUEST']._serialized_end=1573
+  _globals['_CANCELDECOMMISSIONREQUEST']._serialized_start=1575
+  _globals['_CANCELDECOMMISSIONREQUEST']._serialized_end=1602
+  _globals['_CANCELDECOMMISSIONRESPONSE']._serialized_start=1604
+  _globals['_CANCELDECOMMISSIONRESPONSE']._serialized_end=1667
+  _globals['_CLEANUPREQUEST']._serialized_start=1669
+  _globals['_CLEANUPREQUEST']._serialized_end=1703
+  _globals['_RECREATEPARTITIONSREQUEST']._serialized_start=1705
+  _globals['_RECREATEPARTITIONSREQUEST']._serialized_end=1752
+  _globals['_RECREATEPARTITIONSRESPONSE']._serialized_start=1754
+  _globals['_RECREATEPARTITIONSRESPONSE']._serialized_end=1827
+  _globals['_SETREPLICATIONFACTORREQUEST']._serialized_start=1829
+  _globals['_SETREPLICATIONFACTORREQUEST']._serialized_end=1886
+  _globals['_SETREPLICATIONFACTORRESPONSE']._serialized_start=1888
+  _globals['_SETREPLICATIONFACTORRESPONSE']._serialized_end=1935
+  _globals['_RINGADMINSERVICE']._serialized_start=2284
+  _globals['_RINGADMINSERVICE']._serialized_end=2923
 # @@protoc_insertion_point(module_scope)

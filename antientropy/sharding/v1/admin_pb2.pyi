@@ -385,18 +385,22 @@ class GetEndpointsRequest(_message.Message):
 
     KEYSPACE_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    KEY_TYPE_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace, which may be empty."""
     key: _builtins.bytes
+    key_type: _builtins.str
+    """"str" or "int" if `key` is the text of such a key. Only the store of an application tells them from bytes."""
     def __init__(
         self,
         *,
         keyspace: _builtins.str = ...,
         key: _builtins.bytes = ...,
+        key_type: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "keyspace", b"keyspace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "key_type", b"key_type", "keyspace", b"keyspace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -409,9 +413,12 @@ class GetEndpointsResponse(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
     CREATED_FIELD_NUMBER: _builtins.int
+    HAS_TYPED_KEYS_FIELD_NUMBER: _builtins.int
     token: _builtins.int
     created: _builtins.bool
     """Whether the cluster has been created."""
+    has_typed_keys: _builtins.bool
+    """Whether the token depends on the type of the key."""
     @_builtins.property
     def partition(self) -> Global___Partition: ...
     def __init__(
@@ -420,10 +427,11 @@ class GetEndpointsResponse(_message.Message):
         token: _builtins.int = ...,
         partition: Global___Partition | None = ...,
         created: _builtins.bool = ...,
+        has_typed_keys: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "partition", b"partition", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "has_typed_keys", b"has_typed_keys", "partition", b"partition", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -112,6 +112,7 @@ class Roster(_message.Message):
     FACTOR_SEQUENCE_FIELD_NUMBER: _builtins.int
     IS_USED_FIELD_NUMBER: _builtins.int
     RECREATED_AT_FIELD_NUMBER: _builtins.int
+    IMPORTS_FIELD_NUMBER: _builtins.int
     created_at: _builtins.int
     """The time in microseconds since the epoch at which the cluster was created, or 0 if the sender knows of none."""
     replication_factor: _builtins.int
@@ -127,6 +128,10 @@ class Roster(_message.Message):
     def removed(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The highest removed generation of each removed host ID."""
 
+    @_builtins.property
+    def imports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The fingerprint of the rows of each import that has finished, in ascending order."""
+
     def __init__(
         self,
         *,
@@ -137,10 +142,11 @@ class Roster(_message.Message):
         factor_sequence: _builtins.int = ...,
         is_used: _builtins.bool = ...,
         recreated_at: _builtins.int = ...,
+        imports: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "factor_sequence", b"factor_sequence", "is_used", b"is_used", "members", b"members", "recreated_at", b"recreated_at", "removed", b"removed", "replication_factor", b"replication_factor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "factor_sequence", b"factor_sequence", "imports", b"imports", "is_used", b"is_used", "members", b"members", "recreated_at", b"recreated_at", "removed", b"removed", "replication_factor", b"replication_factor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

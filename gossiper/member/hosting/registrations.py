@@ -48,6 +48,8 @@ class Registrations:
         self.services: list[Callable[[grpc.aio.Server], None]] = []
         self.attachments: list[Callable[[], AbstractAsyncContextManager[object]]] = []
         self.handoffs: list[Handoff] = []
+        self.claims: list[Callable[[], str | None]] = []
+        self.page_sections: dict[str, Callable[[], object]] = {}
         self.handlers: dict[str, Callable[..., object]] = {}
         self.leader_jobs: dict[str, Job] = {}
         self.callbacks: list[Job] = []

@@ -7,6 +7,7 @@ The first of these reasons applies, and each is cleared only by its own source:
 3. It has joined, and an attachment is still catching up. Before the join, no other member could serve in its place.
 4. The watchdog has found a stall. A thread that still calls ``set_health`` must not hide that.
 5. The application has reported that it cannot serve.
+6. An attachment has reported an obstacle.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ class Health:
         self._execute, self._has_joined = execute, has_joined
         self.is_on_standby = False
         self.preparations: list[str] = []
-        self._departure_reason = self._stall_reason = ""
+        self._departure_reason = self._stall_reason = self._obstacle = ""
         self._reported = HealthChangeRequested(serving=True, reason="")
 
     def report(self, reported: HealthChangeRequested) -> None:
         """Publish the application's own health, unless an earlier reason applies."""
-        reason = self._find_overriding_reason()
+        reason = self._find_overriding_reason() or (self._obstacle if reported.serving else "")
         self._execute(HealthChangeRequested(serving=False, reason=reason) if reason else reported)
         self._reported = reported
 
@@ -74,6 +75,11 @@ class Health:
         if reason != self._stall_reason:
             self._stall_reason = reason
             self.publish()
+
+    def set_obstacle(self, reason: str) -> None:
+        """Record why an attachment cannot serve, which is empty if it can."""
+        self._obstacle = reason
+        self.publish()
 
     def publish(self) -> None:
         """Publish the current health, unless the member is not gossiping or is leaving."""

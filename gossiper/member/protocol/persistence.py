@@ -96,6 +96,8 @@ class MemberFiles:
         self._mutex = threading.RLock()
         self._directory_lock: FileLock | None = None
         self._closed = False
+        self.default_host_id: str | None = None
+        """The host id to use instead of a random one, if none is stored or configured."""
         self._identity: HostIdentity | None = None
 
     def __enter__(self) -> Self:
@@ -120,7 +122,7 @@ class MemberFiles:
                 if self.directory is not None:
                     self._ensure_locked(self.directory)
                     stored_identity = _read_identity(self.directory / IDENTITY_FILE_NAME)
-                self._identity = stored_identity or HostIdentity(None, str(uuid.uuid4()))
+                self._identity = stored_identity or HostIdentity(None, self.default_host_id or str(uuid.uuid4()))
             return self._identity
 
     def load_for_start(self, host_id: str | None) -> HostIdentity:

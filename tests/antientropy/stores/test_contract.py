@@ -1,4 +1,4 @@
-"""Tests of the behavior that the LMDB store and the in-memory store have in common."""
+"""Tests of the behavior that all row stores have in common."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from typing import Final
 
 import numpy as np
 import pytest
+from dict_database import DictDatabase
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from store_rows import Fingerprint, fingerprint, fingerprints, read_all_rows, sort_rows
 
-from antientropy import LmdbRowStore, MemoryRowStore
+from antientropy import ApplicationRowStore, LmdbRowStore, MemoryRowStore
 from antientropy.core import hashing, tombstones
 from antientropy.core.rows import Changes, Row, RowBatch, RowDigests
 from antientropy.core.tokens import PARTITIONS, TOKEN_MAX, TokenRange
@@ -33,7 +34,7 @@ from antientropy.limits import (
 from antientropy.stores.base import RowStore
 from antientropy.stores.enforcement import CLOSED_PARTITIONS_KEY
 
-KINDS: Final = ("memory", "lmdb")
+KINDS: Final = ("memory", "lmdb", "application")
 FULL_RANGE: Final = TokenRange.full()
 #: The timeout for the threads in concurrency tests.
 _THREAD_TIMEOUT_SECONDS: Final = 30.0
@@ -53,6 +54,9 @@ _row_lists = st.lists(
 def open_store(kind: str) -> Iterator[RowStore]:
     if kind == "memory":
         yield MemoryRowStore(value_bytes_max=1_000)
+    elif kind == "application":
+        with DictDatabase().open(value_bytes_max=1_000) as rows:
+            yield rows
     else:
         with tempfile.TemporaryDirectory() as directory, LmdbRowStore(directory, durable=False) as store:
             yield store
@@ -69,6 +73,9 @@ def corrupt_row(store: RowStore, key: bytes) -> None:
     if isinstance(store, MemoryRowStore):
         stored = store._table.rows[key]
         store._table.rows[key] = replace(stored, row=replace(stored.row, value=b"rot"))
+        return
+    if isinstance(store, ApplicationRowStore):
+        store._database.write("save", [Row(key, 1, b"rot")])
         return
     assert isinstance(store, LmdbRowStore)
     with store._environment.begin(write=True, db=store._databases.rows) as transaction, transaction.cursor() as cursor:

@@ -1,0 +1,115 @@
+"""Runs a sharded node within an application's gossiper, with a new node for each start.
+
+These rules hold:
+
+1. The store is claimed before the member gossips. A member without an identity of its own takes the store's host ID.
+2. A fault of the local store fails the start. The node then joins in the background if peers keep it waiting, and a
+   rejection from then on leaves the application running, but not ready.
+3. A member that leaves its cluster hands off its partitions first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager, asynccontextmanager
+from random import Random
+from typing import Any, Final
+
+from antientropy.repair.rpc import memory
+from antientropy.repair.rpc.transport import ADMIN_SERVICE
+from antientropy.sharding.errors import Reason, RequestError
+from antientropy.sharding.node import ShardedNode, prepare_gossiper
+from antientropy.sharding.reporter import ERROR_PREFIX, LOADING_REASON
+from antientropy.sharding.requests import Requests
+from antientropy.sharding.ring import HOST_ID_KEY
+from antientropy.sharding.service import CLUSTER_SERVICE
+from antientropy.stores.base import RowStore
+from antientropy.stores.threads import run_blocking, start_store
+from gossiper import AsyncGossiper
+from peerkit.logs import get_logger
+
+logger = get_logger(__name__)
+
+#: How long the start of a member that has joined waits for its peers to accept the node.
+_START_SECONDS_MAX: Final = 5.0
+
+
+class Guest:
+    """Attaches itself to ``member``. ``options`` are those of :class:`.ShardedNode`."""
+
+    def __init__(self, member: AsyncGossiper, rows: RowStore, options: dict[str, Any]) -> None:
+        self.member, self.requests = member, Requests()
+        self._rows, self._options = rows, options
+        self._node: ShardedNode
+        self._start_task: asyncio.Task[None] | None = None
+        member.attach(self._run)
+        member.add_service(lambda server: self._node.register(server))  # noqa: PLW0108 - each start replaces the node
+        member.metrics.add_collector(self.requests.histogram)
+        member.environment.claims.append(self._claim)
+        member.environment.handoffs.append(lambda: self._node.hand_off())  # noqa: PLW0108 - as above
+        prepare_gossiper(member)
+
+    def _claim(self) -> str | None:
+        """Apply rule 1, and create the node, whose services the member needs before it opens its port."""
+        config, environment = self.member.config, self.member.environment
+        self._rows.claim(config.cluster_name)
+        options = {**self._options, "clock": environment.wall_clock, "application": self.requests}
+        if environment.memory_network is not None:
+            options["transport"] = memory.MemoryPeerTransport(environment.memory_network, config.listen)
+            options["random"] = Random(f"{config.random_seed}/{environment.wall_clock()}")  # noqa: S311 - a simulation
+        self._node = ShardedNode(self.member, self._rows, is_guest=True, **options)
+        self.requests.stop_reason = ""
+        return (self._rows.read_metadata(HOST_ID_KEY) or b"").decode() or None
+
+    @asynccontextmanager
+    async def _run(self, member: AsyncGossiper) -> AsyncIterator[None]:
+        node = self._node
+        member.environment.set_obstacle(LOADING_REASON)
+        if (network := member.environment.memory_network) is not None:  # A simulation has no gRPC server.
+            memory.serve(network, member.endpoint, node.repair_service.peer_service)
+            memory.serve(network, member.endpoint, memory.ServicerHandler(node.repair_service.admin), ADMIN_SERVICE)
+            memory.serve(network, member.endpoint, node.cluster_handler, CLUSTER_SERVICE)
+        try:
+            await start_store(self._rows, member.config.cluster_name)
+            await node.check_store()
+            task = self._start_task = asyncio.create_task(node.start(), name="antientropy sharded store")
+            await asyncio.wait([task], timeout=_START_SECONDS_MAX if member.has_joined else 0)
+            if task.done():
+                task.result()
+            task.add_done_callback(self._report_late_rejection)
+            yield
+        finally:
+            await self._stop(node)
+
+    def _report_late_rejection(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None and task is self._start_task:
+            logger.error("the sharded store cannot start: %s", error)
+            self.member.environment.set_obstacle(f"{ERROR_PREFIX}{error}")
+
+    async def _stop(self, node: ShardedNode) -> None:
+        task, self._start_task = self._start_task, None
+        try:
+            await node.stop()
+            if task is not None:
+                task.cancel()
+                await asyncio.gather(task, return_exceptions=True)
+        finally:
+            await run_blocking(self._rows.release)
+
+    def measure(self, operation: str) -> AbstractContextManager[None]:
+        """Return a context manager that counts a request in the member's metrics."""
+        return self.requests.measure(operation, self.member.metrics)
+
+    async def get_node(self, timeout_seconds: float | None) -> ShardedNode:
+        """Return the node once it has started, or raise ``RequestError``."""
+        self.requests.check_serving()
+        if (task := self._start_task) is None:
+            raise RequestError("the store is not running; start its gossiper, or use another node", Reason.STOPPING)
+        if not task.done() and not (await asyncio.wait([task], timeout=timeout_seconds))[0]:
+            message = f"the store has not started, because {self.member.not_ready_reason()}; try again"
+            raise RequestError(message, Reason.NOT_ENOUGH_REPLICAS)
+        if task.cancelled() or task.exception():
+            problem = "it was stopped" if task.cancelled() else task.exception()
+            raise RequestError(f"the store has not started: {problem}", Reason.STOPPING)
+        return self._node

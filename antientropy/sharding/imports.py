@@ -1,0 +1,84 @@
+"""Brings an application's existing rows into a sharded store.
+
+These rules make it safe to repeat:
+
+1. A row is written only if its key has none, with the lowest version that its replicas accept. Every write of the
+   application therefore wins over it, even a concurrent one.
+2. A finished import leaves the fingerprint of its rows in the roster, and is never repeated. It would otherwise bring
+   back the keys whose tombstones have been purged since.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncGenerator, AsyncIterable, Callable
+from contextlib import aclosing
+from itertools import islice
+from typing import Any, Final
+
+from antientropy.core.fields import encode_field
+from antientropy.core.hashing import row_digest
+from antientropy.core.rows import Row
+from antientropy.errors import RowRejectedError
+from antientropy.replicas.application import is_async
+from antientropy.replicas.indexed import in_thread
+from antientropy.sharding.errors import Reason, RequestError
+from antientropy.sharding.limits import KEYS_PER_REQUEST_MAX, REQUEST_BYTES_MAX
+from antientropy.sharding.node import ShardedNode
+from antientropy.stores.base import check_row
+from peerkit.tasks import WorkerPool
+
+_PAGE_ROWS: Final = 250
+
+
+async def import_rows(node: ShardedNode, scan: Callable[[], Any]) -> int:
+    """Return the number of rows that were written, or raise ``RequestError``."""
+    fingerprint = count = 0
+    async for batch in _read_batches(scan):
+        fingerprint += sum(int.from_bytes(row_digest(key, 0, False, value), "big") for key, value in batch.items())
+    if not fingerprint or await node.has_imported(fingerprint := fingerprint % 2**64):
+        return 0
+    async with aclosing(_read_batches(scan)) as batches:
+        async for batch in batches:
+            count += await node.insert(batch)
+    await node.record_import(fingerprint)
+    return count
+
+
+async def _read_batches(scan: Callable[[], Any]) -> AsyncGenerator[dict[bytes, bytes], None]:
+    """Yield the encoded rows in batches that fit into a request. A row whose value is None is omitted."""
+    batch: dict[bytes, bytes] = {}
+    size_bytes = 0
+    async with aclosing(_read_rows(scan)) as rows:
+        async for key, value in rows:
+            if value is None:
+                continue
+            try:
+                check_row(row := Row(encode_field(key), 0, encode_field(value)))
+            except RowRejectedError as error:
+                raise RequestError(f"cannot import the key {key!r:.200}: {error}", Reason.INVALID_REQUEST) from None
+            size_bytes += len(row.key) + len(row.value)
+            if len(batch) == KEYS_PER_REQUEST_MAX or size_bytes > REQUEST_BYTES_MAX:
+                yield batch
+                batch, size_bytes = {}, len(row.key) + len(row.value)
+            batch[row.key] = row.value
+    if batch:
+        yield batch
+
+
+async def _read_rows(scan: Callable[[], Any]) -> AsyncGenerator[Any, None]:
+    thread = WorkerPool(1, "antientropy import")  # A cursor may be bound to the thread that opened it.
+    try:
+        rows = scan() if is_async(scan) else await in_thread(thread, scan)
+        if inspect.isawaitable(rows):
+            rows = await rows
+        if isinstance(rows, AsyncIterable):
+            async for row in rows:
+                yield row
+            return
+        iterator = iter(rows)
+        while page := await in_thread(thread, list, islice(iterator, _PAGE_ROWS)):
+            for row in page:
+                yield row
+    finally:
+        thread.shutdown(wait=False)

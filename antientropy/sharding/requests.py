@@ -1,0 +1,62 @@
+"""Counts the requests of an application or a client, and turns them away once the node has stopped serving."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from prometheus_client import Histogram
+
+from antientropy.sharding.errors import Reason, RequestError
+from antientropy.sharding.metrics import TEXTS
+from peerkit.metrics import Metrics
+
+#: The upper bounds of the histogram of requests. The last is above the default timeout.
+_DURATION_BUCKETS_SECONDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
+
+
+class Requests:
+    """The requests to one node. It is that node's ``application``.
+
+    Attributes:
+        histogram: The durations of the requests. Add it to the node's metrics.
+        stop_reason: The state that keeps the node from serving, such as "draining", or an empty string.
+    """
+
+    def __init__(self) -> None:
+        text = TEXTS["kvstore_request_seconds{operation}"]
+        self.histogram: Final = Histogram(
+            "kvstore_request_seconds", text, ["operation"], registry=None, buckets=_DURATION_BUCKETS_SECONDS
+        )
+        self._durations = {operation: self.histogram.labels(operation) for operation in ("get", "write", "scan")}
+        self.stop_reason = ""
+
+    async def stop_serving(self, reason: str) -> None:
+        """Reject new requests because the node is ``reason``, but let those in progress finish."""
+        self.stop_reason = self.stop_reason or reason
+
+    def check_serving(self) -> None:
+        """Raise ``RequestError`` after :meth:`stop_serving`."""
+        if self.stop_reason:
+            raise RequestError(f"this node is {self.stop_reason}; repeat the request on another node", Reason.STOPPING)
+
+    @contextmanager
+    def measure(self, operation: str, metrics: Metrics) -> Iterator[None]:
+        """Record the duration of the block, and count its failure in ``metrics``."""
+        started_at, reason = time.monotonic(), "internal"
+        try:
+            yield
+            reason = ""
+        except RequestError as error:
+            reason = error.reason.value
+            raise
+        except (asyncio.CancelledError, GeneratorExit):  # A client with a short deadline sees an outage only like this.
+            reason = "cancelled"
+            raise
+        finally:
+            self._durations[operation].observe(time.monotonic() - started_at)
+            if reason:
+                metrics.increment("kvstore_request_errors_total", operation=operation, reason=reason)

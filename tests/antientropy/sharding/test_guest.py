@@ -1,0 +1,236 @@
+"""Tests the sharded store of an application, in its gossiper and over its database, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import pytest
+from dict_database import DictDatabase
+from replicated_dicts import in_cluster
+
+from antientropy import (
+    ApplicationStore,
+    AsyncReplicator,
+    AsyncShardedStore,
+    ConfigError,
+    MemoryRowStore,
+    RepairConfig,
+    RepairService,
+    SchedulerSettings,
+    ShardedStore,
+    ShardedStoreError,
+    SharedMap,
+    StoreError,
+)
+from gossiper import AsyncGossiper, Gossiper, LifecycleError
+from gossiper.testing import MemoryCluster
+
+CARTS: dict[Any, Any] = {f"cart{number}": f"items{number}" for number in range(40)} | {7: 8, b"\xffs": b"", "7": ""}
+QUICK_PURGE = {"config": RepairConfig(propagation_delay_seconds=5), "schedule": SchedulerSettings(period_seconds=30)}
+
+
+class Shop:
+    """One application, which keeps its database when its member is restarted."""
+
+    member: AsyncGossiper
+    carts: AsyncShardedStore
+
+    def __init__(self, **options: Any) -> None:
+        self.database: Any = DictDatabase()
+        self.options = options
+
+    def attach(self, member: AsyncGossiper) -> None:
+        self.member, self.carts = member, AsyncShardedStore(member, "carts", self.database.open(), **self.options)
+
+    def is_ready(self) -> bool:
+        return not self.member.not_ready_reason()
+
+
+async def start_shops(cluster: MemoryCluster, count: int, **options: Any) -> list[Shop]:
+    shops = [Shop(**options) for _ in range(count)]
+    for shop in shops:
+        await cluster.start_node(setup=shop.attach)
+    for shop in shops:
+        await shop.carts.wait_ready(timeout_seconds=200)
+    return shops
+
+
+async def wait_for_copies(cluster: MemoryCluster, shops: list[Shop], count: int) -> None:
+    await cluster.wait_until(lambda: sum(len(shop.database.rows) for shop in shops) == count, timeout_seconds=600)
+
+
+def test_store_grows_and_shrinks_without_another_scan() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        shops = await start_shops(cluster, 3)
+        await shops[0].carts.write(CARTS)
+        shops += await start_shops(cluster, 1)
+        assert await shops[3].carts.get_many([*CARTS, "unknown"]) == CARTS
+        await wait_for_copies(cluster, shops, 3 * len(CARTS))
+        assert shops[3].database.rows
+        await shops[0].member.leave()
+        assert not shops[0].database.rows
+        with pytest.raises(ShardedStoreError, match="repeat the request") as caught:
+            await shops[0].carts.get("cart1")
+        assert caught.value.reason == "stopping"
+        assert [{key: row[2] for key, row in shop.database.rows.items()} for shop in shops[1:]] == [CARTS] * 3
+        assert [shop.database.scan_count for shop in shops] == [1] * 4
+
+
+@pytest.mark.parametrize("problem", ["too few nodes", pytest.param("a new owner cannot write", marks=pytest.mark.slow)])
+def test_member_whose_rows_cannot_be_handed_off_stays(problem: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        shops = await start_shops(cluster, 3 if problem == "too few nodes" else 4)
+        await shops[0].carts.write(CARTS)
+        await wait_for_copies(cluster, shops, 3 * len(CARTS))
+        shops[1].database.save = lambda _: 1 / 0
+        with pytest.raises(LifecycleError, match="stays"):
+            await shops[0].member.leave()
+        del shops[1].database.save
+        await asyncio.sleep(30)
+        assert shops[0].is_ready()
+        assert {view.status for view in shops[1].member.members()} == {"NORMAL"}
+        assert await shops[0].carts.get_many(CARTS) == CARTS
+
+
+def test_lone_member_starts_but_is_not_ready_and_the_application_keeps_its_health_and_load() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        first = Shop()
+        await cluster.start_node(setup=first.attach)
+        assert not first.is_ready()
+        with pytest.raises(ShardedStoreError):
+            await first.carts.get("ada")
+        first.member.set_health(serving=True)
+        assert not first.is_ready()
+        first.member.set_health(serving=False, reason="warming up")
+        await first.member.publish({"LOAD": "1.5"})
+        await start_shops(cluster, 1)
+        await asyncio.sleep(30)
+        assert "warming up" in first.member.not_ready_reason()
+        first.member.set_health(serving=True)
+        assert first.is_ready()
+        assert [view.get("LOAD") for view in first.member.members() if view.endpoint == first.member.endpoint] == [
+            "1.5"
+        ]
+
+
+@pytest.mark.slow
+def test_backup_neither_answers_with_old_rows_nor_brings_back_purged_ones() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        shops = await start_shops(cluster, 3, **QUICK_PURGE)
+        await shops[0].carts.write(CARTS)
+        await wait_for_copies(cluster, shops, 3 * len(CARTS))
+        backup = shops[2].database.back_up()
+        await shops[0].carts.write(dict.fromkeys(CARTS) | {"cart1": "new"})
+        await wait_for_copies(cluster, shops, 3)
+        await cluster.kill(shops[2].member)
+        shops[2].database = backup
+        await cluster.restart(shops[2].member)
+        assert await shops[2].carts.get_many(CARTS) == {"cart1": "new"}
+        await cluster.wait_until(lambda: "stale" in shops[2].member.not_ready_reason(), timeout_seconds=60)
+        await cluster.kill(shops[2].member)
+        shops[2].database = DictDatabase()
+        await cluster.restart(shops[2].member)
+        await shops[2].carts.wait_ready(timeout_seconds=200)
+        assert [row[2] for shop in shops for row in shop.database.rows.values()] == ["new"] * 3
+
+
+def test_table_with_rows_is_refused_and_unchanged() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (shop := Shop(replication_factor=1)).database.save([("ada", 1, "apples")])
+        with pytest.raises(ShardedStoreError, match="import_rows"):
+            await cluster.start_node(setup=shop.attach)
+        assert shop.database.rows == {"ada": ("ada", 1, "apples")}
+        shop.database.rows.clear()
+        await cluster.start_node(setup=shop.attach)
+        await shop.carts.wait_ready(timeout_seconds=60)
+
+
+@pytest.mark.slow
+def test_import_survives_a_failure_yields_to_writes_and_is_not_repeated() -> None:
+    old_rows, calls = [(f"old{number}", "x") for number in range(1_100)], list[int]()
+
+    def scan() -> Iterator[Any]:
+        calls.append(0)
+        yield from old_rows if len(calls) != 2 else old_rows[:1_050]
+        if len(calls) == 2:
+            raise OSError
+
+    async def scan_async() -> AsyncIterator[Any]:
+        for row in reversed(old_rows):
+            yield row
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        shops = await start_shops(cluster, 3, **QUICK_PURGE)
+        carts = shops[0].carts
+        with pytest.raises(ShardedStoreError, match="too large"):
+            await carts.import_rows(lambda: [*old_rows, ("large", bytes(600_000))])
+        assert not shops[0].database.rows
+        with pytest.raises(OSError):  # noqa: PT011 - the error of scan
+            await carts.import_rows(scan)
+        await carts.write({"old0": "newer", "old1": None, "old1099": None})
+        assert 0 < await carts.import_rows(scan) < 1_099
+        await wait_for_copies(cluster, shops, 3 * 1_098)  # The tombstones have been purged.
+        (late,) = await start_shops(cluster, 1, **QUICK_PURGE)
+        assert await late.carts.import_rows(scan_async) == 0
+        assert await carts.get_many(["old0", "old1", "old1098", "old1099"]) == {"old0": "newer", "old1098": "x"}
+
+
+def test_rejected_value_fails_only_its_request() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (shop,) = await start_shops(cluster, 1, replication_factor=1)
+        shop.database.save = lambda rows: DictDatabase.save(shop.database, [(k, v, x.strip()) for k, v, x in rows])
+        with pytest.raises(ShardedStoreError, match="strip"):
+            await shop.carts.put("ada", 5)
+        await asyncio.sleep(3)
+        assert shop.is_ready()
+        await shop.carts.put("ada", "apples")
+
+
+def test_store_restarts_with_its_gossiper_beside_a_map_and_without_a_data_directory() -> None:
+    database = DictDatabase()
+
+    def create() -> tuple[Gossiper, ShardedStore]:
+        member = Gossiper("shop", listen="127.0.0.1:0", interval_seconds=0.05)
+        return member, ShardedStore(member, "carts", database.open(), replication_factor=1)
+
+    (member, carts), (rival, _), (successor, later_carts) = create(), create(), create()
+    flags = SharedMap(member, "flags")
+    with pytest.raises(ShardedStoreError, match="start its gossiper"):
+        carts.get("ada")
+    for number in range(2):
+        with member:
+            carts.put(number, "apples")
+            flags["open"], host_id = True, member.host_id
+            with pytest.raises(StoreError, match="in use"):
+                rival.start()
+    backup = database.back_up()
+    with successor:
+        assert (later_carts.get_many([0, 1]), successor.host_id) == ({0: "apples", 1: "apples"}, host_id)
+        later_carts.delete(0)
+    database = backup
+    restored, restored_carts = create()
+    with restored, pytest.raises(ShardedStoreError):
+        restored_carts.get(0)
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_gossiper_takes_no_second_repair_service(is_first: bool) -> None:
+    for other in (
+        lambda member: AsyncShardedStore(member, "other", MemoryRowStore()),
+        lambda member: AsyncReplicator(member, "other", list, print),
+        lambda member: RepairService({"other": ApplicationStore(list, print)}, placement=print, gossiper=member),
+    ):
+        steps: list[Any] = [lambda member: AsyncShardedStore(member, "carts", MemoryRowStore()), other]
+        member = AsyncGossiper("shop")
+        steps[not is_first](member)
+        with pytest.raises(ConfigError, match="gossiper of its own"):
+            steps[is_first](member)

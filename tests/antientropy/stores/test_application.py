@@ -1,0 +1,241 @@
+"""Tests that an ``ApplicationRowStore`` does not trust its functions."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+from dict_database import DictDatabase
+from store_rows import read_all_rows
+
+from antientropy import ApplicationRowStore, ConfigError, Row, RowRejectedError, StoreError, TokenRange
+from antientropy.core.fields import encode_field
+from antientropy.core.rows import Changes
+from antientropy.stores import application
+from antientropy.stores.threads import start_store
+
+A, B = Row(b"a", 1, b"old"), Row(b"b", 1, b"old")
+NEW_ROWS = [Row(b"a", 2, b"new"), Row(b"c", 2, b"new")]
+
+
+@pytest.fixture
+def database() -> Any:
+    return DictDatabase()
+
+
+@pytest.fixture
+def store(database: Any) -> Iterator[ApplicationRowStore]:
+    with database.open() as store:
+        store.apply([A, B])
+        yield store
+
+
+def fail(*_: object) -> None:
+    raise OSError("the connection was lost")
+
+
+def read_table(database: DictDatabase) -> set[Row]:
+    return {Row(*row) for row in database.rows.values()}
+
+
+def assert_reopens(store: ApplicationRowStore, database: DictDatabase) -> None:
+    """Check that the index, the table and a new start agree."""
+    assert set(read_all_rows(store)) == read_table(database)
+    commit_count = store.commit_count
+    store.close()
+    with database.open() as reopened:
+        assert (set(read_all_rows(reopened)), reopened.commit_count) == (read_table(database), commit_count)
+
+
+@pytest.mark.parametrize("committed_count", [0, 1, 2])
+@pytest.mark.parametrize("function", ["save", "drop"])
+def test_keys_are_read_again_after_an_exception(
+    store: ApplicationRowStore, database: Any, function: str, committed_count: int
+) -> None:
+    changes: list[Changes] = []
+    store.subscribe(changes.append)
+    write = getattr(database, function)
+    setattr(database, function, lambda rows: fail(write(rows[:committed_count])))
+    with pytest.raises(StoreError, match=rf"{function}\(\).*connection"):
+        store.apply(NEW_ROWS) if function == "save" else store.drop_range(TokenRange.full())
+    assert (
+        len(read_table(database) - {A, B} if function == "save" else {A, B} - read_table(database)) == committed_count
+    )
+    assert 2 + sum(int(part.signs.sum()) for part in changes) == store.row_count
+    assert database.scan_count == 1
+    assert_reopens(store, database)
+
+
+def test_no_write_starts_until_a_failed_one_has_been_read_again(store: ApplicationRowStore, database: Any) -> None:
+    def save_and_disconnect(rows: list[Any]) -> None:
+        DictDatabase.save(database, rows)
+        database.get = fail
+        fail()
+
+    database.save = save_and_disconnect
+    for _ in range(2):
+        with pytest.raises(StoreError, match="connection"):
+            store.apply(NEW_ROWS)
+    del database.get, database.save
+    assert store.get_many([b"a", b"c"]) == [A, None]
+    store.write_metadata("any", b"")
+    assert store.get_many([b"a", b"c"]) == NEW_ROWS
+    assert_reopens(store, database)
+
+
+@pytest.mark.parametrize("saved_count", [0, 1, 2])
+def test_crash_during_a_save_leaves_a_table_that_opens(
+    store: ApplicationRowStore, database: Any, saved_count: int
+) -> None:
+    backups, save, commit_count = [], database.save, store.commit_count
+    database.save = lambda rows: (save(rows[:saved_count]), backups.append(database.back_up()), save(rows))
+    store.apply(NEW_ROWS)
+    store.close()
+    with backups[0].open() as reopened:
+        assert set(read_all_rows(reopened)) == read_table(backups[0])
+        assert reopened.commit_count == commit_count + (saved_count == 2), "it must count as older without all rows"
+
+
+def test_get_that_lags_fails_the_write_and_loses_nothing(store: ApplicationRowStore, database: Any) -> None:
+    database.get = database.back_up().get
+    with pytest.raises(StoreError, match="lags"):
+        store.apply(NEW_ROWS)
+    del database.get
+    assert read_table(database) == {A, B}
+    assert_reopens(store, database)
+
+
+@pytest.mark.parametrize("row", [(b"a", 1, b"edited"), (b"a", 2, b"old"), (b"a", 0, b"old"), None])
+def test_foreign_change_is_an_error_now_and_after_a_restart(
+    store: ApplicationRowStore, database: Any, row: Any
+) -> None:
+    database.save([row]) if row else database.drop([(b"a", 1, None)])
+    if row is None:
+        store.apply([Row(b"z", 1, b"")])  # The last commit could otherwise have been cut short by a crash.
+    with pytest.raises(StoreError, match="another program"):
+        store.get(b"a")
+    assert store.get(b"b") == B
+    store.close()
+    with database.open() as reopened:
+        with pytest.raises(StoreError, match="another program"):
+            reopened.get(b"b")
+        del database.system_table["commit"]
+        assert set(read_all_rows(reopened)) == read_table(database)
+
+
+def test_write_replaces_a_row_that_was_changed(store: ApplicationRowStore, database: Any) -> None:
+    database.save([(b"a", 7, b"edited")])
+    store.apply(NEW_ROWS)
+    assert store.get(b"a") == NEW_ROWS[0]
+    assert_reopens(store, database)
+
+
+@pytest.mark.parametrize(("key", "value"), [(1, "x"), (2, "x"), ("ADA", "x"), ("ada", 5), ("new", 5)])
+def test_column_that_changes_a_key_or_a_value_rejects_the_row_and_keeps_the_others(key: Any, value: Any) -> None:
+    with closing(sqlite3.connect(":memory:")) as db:
+        db.execute("CREATE TABLE t (key TEXT PRIMARY KEY COLLATE NOCASE, version INTEGER, value TEXT)")
+        store = ApplicationRowStore(
+            lambda: db.execute("SELECT * FROM t"),
+            lambda keys: db.execute(f"SELECT * FROM t WHERE key IN ({','.join('?' * len(keys))})", keys),
+            lambda rows: db.executemany("REPLACE INTO t VALUES (?, ?, ?)", rows),
+            lambda rows: db.executemany("DELETE FROM t WHERE key = ? AND version = ?", [row[:2] for row in rows]),
+            system_table={},
+        )
+        with store:
+            rows = [store.put(encode_field(name), encode_field("kept"), version_min=1) for name in ("1", "ada")]
+            with pytest.raises(RowRejectedError, match="type"):
+                store.put(encode_field(key), encode_field(value), version_min=2)
+            assert set(read_all_rows(store)) == set(rows)
+            assert sorted(db.execute("SELECT * FROM t")) == [("1", 1, "kept"), ("ada", 1, "kept")]
+
+
+@pytest.mark.parametrize(
+    ("rows", "word"),
+    [
+        ([("k", 1, "v")] * 2, "twice"),
+        ([("k", 1, "v"), ("k", 2, "v")], "twice"),
+        ([("k", "1", "v")], "version"),
+        ([("k", "v")], "key, version"),
+        ([("k", 1, 1.5)], "float"),
+    ],
+)
+def test_invalid_scan_is_named(database: Any, rows: list[Any], word: str) -> None:
+    database.scan = lambda: rows
+    with database.open() as store, pytest.raises(StoreError, match=word):
+        store.get(b"k")
+
+
+def test_metadata_whose_write_has_raised_gets_its_old_value_back(database: Any) -> None:
+    class Table(dict[str, str]):
+        def __setitem__(self, key: str, value: str) -> None:
+            super().__setitem__(key, value)
+            if failures:
+                fail(failures.pop())
+
+    database.system_table, failures = Table(), [1]
+    with database.open() as store:
+        with pytest.raises(StoreError, match="system_table"):
+            store.write_metadata("roster", b"new")
+        store.apply([A])
+    with database.open() as store:
+        assert store.read_metadata("roster") is None
+
+
+def test_second_store_on_a_database_is_refused(store: ApplicationRowStore, database: Any, monkeypatch: Any) -> None:
+    with database.open() as second, pytest.raises(StoreError, match="in use"):
+        second.apply(NEW_ROWS)
+    monkeypatch.setattr("antientropy.stores.database.open_user_directory", fail)  # It runs on another machine.
+    with database.open() as remote:
+        remote.apply(NEW_ROWS)
+    with pytest.raises(StoreError, match="another process"):
+        store.apply([Row(b"a", 2, b"lost")])
+    assert store.failure
+    assert read_table(database) == {*NEW_ROWS, B}
+
+
+def test_database_of_another_cluster_is_refused(store: ApplicationRowStore) -> None:
+    store.claim("staging")
+    with pytest.raises(ConfigError, match="staging"):
+        store.claim("production")
+
+
+def test_read_during_a_save_returns_the_old_row(store: ApplicationRowStore, database: Any) -> None:
+    seen, save = [], database.save
+    database.save = lambda rows: (save(rows), seen.extend(store.get_many([b"a", b"c"])))
+    store.apply(NEW_ROWS)
+    assert seen == [A, None]
+
+
+def test_snapshot_keeps_a_bounded_number_of_rows(store: ApplicationRowStore, monkeypatch: Any) -> None:
+    monkeypatch.setattr(application, "_KEPT_BYTES_MAX", 1)
+    with closing(store.read()) as reader:
+        store.apply([Row(row.key, 2, b"new") for row in (A, B)])
+        assert list(reader.rows_at([A.token])) == [A]
+        with pytest.raises(StoreError, match="try again"):
+            list(reader.rows_at([B.token]))
+
+
+async def test_async_functions_run_on_the_event_loop(database: Any) -> None:
+    loops = set()
+
+    def make_async(function: Any) -> Any:
+        async def call(*arguments: object) -> object:
+            loops.add(asyncio.get_running_loop())
+            return function(*arguments)
+
+        return call
+
+    async def scan() -> AsyncIterator[Any]:
+        for number in range(1_500):
+            yield b"%d" % number, 1, b""
+
+    functions = map(make_async, (database.get, database.save, database.drop))
+    with ApplicationRowStore(scan, *functions, system_table={}) as store:
+        await start_store(store, "shop")
+        await asyncio.to_thread(store.apply, [A])
+        assert (await asyncio.to_thread(store.get, b"a"), store.row_count) == (A, 1_501)
+    assert loops == {asyncio.get_running_loop()}
