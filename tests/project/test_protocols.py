@@ -60,6 +60,6 @@ def test_method_table_matches_the_protobuf_file(service: Service) -> None:
     }
 
 
-def test_repair_library_has_no_message_or_metric_of_kvstore() -> None:
-    texts = [str(load(source)) for source in SOURCES if source.parts[0] == "antientropy"]
+def test_repair_service_has_no_message_or_metric_of_the_sharded_store() -> None:
+    texts = [str(load(source)) for source in SOURCES if source.parts[:2] == ("antientropy", "v1")]
     assert not re.findall("roster|quorum|handoff", " ".join([*texts, *TEXTS, *MAP_TEXTS]).lower())

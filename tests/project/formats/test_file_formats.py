@@ -138,11 +138,11 @@ async def test_store_of_a_kvstore_node(new: Path, old: Path) -> None:
     local = local.with_states(dict(enumerate(PartitionState)))
     roster = Roster(VERSION, {HOST_A: local, HOST_B: peer}, {"gone": 5}, 2, 4, is_used=True, recreated_at=VERSION + 1)
     gossiper = Mock(host_id=HOST_A, endpoint=A, generation=GENERATION, datacenter="", rack="")
-    gossiper.info.return_value = gossiper
+    gossiper.info.return_value, gossiper.config.data_dir = gossiper, new
     confirmed = TokenRange(0, 2**57 - 1)
     with ThreadPoolExecutor(1) as executor:
         with LmdbRowStore(new, durable=False) as store:
-            ring = Ring(gossiper, store, executor, None, new)
+            ring = Ring(gossiper, store, executor, None)
             await ring.load()
             store.apply(ROWS)
             watermarks = WatermarkStore(store)
@@ -152,7 +152,7 @@ async def test_store_of_a_kvstore_node(new: Path, old: Path) -> None:
             with Replica(store) as replica:
                 replica.rebuild(3).result(60)
                 scrub_next_partition(replica)
-            CommitMarker(new, store).start_generation(GENERATION)  # Otherwise the store counts as a backup.
+            CommitMarker(gossiper, store).start_generation(GENERATION)  # Otherwise the store counts as a backup.
             await ring.open(roster, local)
         written = dump_lmdb(new) | {"rows.commit": (new / "rows.commit").read_bytes()}
         with check_bytes("kvstore_store", written) as sample:
@@ -166,9 +166,10 @@ async def test_store_of_a_kvstore_node(new: Path, old: Path) -> None:
                 assert np.flatnonzero(marks.is_confirmed).tolist() == [0, 1]
                 with Replica(store) as replica:
                     assert (replica.epoch, scrub_next_partition(replica).partition) == (3, 1)
-                loaded, _ = await Ring(gossiper, store, executor, None, old).load()
+                gossiper.config.data_dir = old
+                loaded, _ = await Ring(gossiper, store, executor, None).load()
                 assert loaded == roster.with_member(replace(local, sequence=1))
-                marker = CommitMarker(old, store)
+                marker = CommitMarker(gossiper, store)
                 assert (marker.is_store_behind(GENERATION), marker.is_store_behind(GENERATION - 1)) == (False, True)
 
 

@@ -1,0 +1,122 @@
+"""Takes examples/sharded_store.py through the steps of its guide, with real processes and SQLite files."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from example_programs import EXAMPLES
+from namespaces import require_loopback_network
+from pages import assert_output_matches
+
+SOURCE = (EXAMPLES / "sharded_store.py").read_text()
+GUIDE = (EXAMPLES.parent / "docs" / "sharded-store.md").read_text()
+NAMES = [f"cart{number}" for number in range(20)]
+
+
+class Cluster:
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self.host = f"127.{random.SystemRandom().randrange(1, 255)}.{random.SystemRandom().randrange(255)}.1"
+        self.directory, self._stack = directory, stack
+        self.members: dict[int, Any] = {}
+
+    def start(self, number: int) -> None:
+        command = [sys.executable, "-c", SOURCE.replace("127.0.0.1", self.host), f"{number}.db", str(7000 + number)]
+        environment = {**os.environ, "GOSSIPER_INTERVAL_SECONDS": "0.2", "PYTHONPATH": f"{EXAMPLES}:{EXAMPLES.parent}"}
+        pipe = subprocess.PIPE
+        process = subprocess.Popen(command, cwd=self.directory, env=environment, stdin=pipe, stdout=pipe, text=True)
+        self.members[number] = self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        assert "serving" in self.members[number].stdout.readline()
+
+    def destroy(self, number: int) -> None:
+        self.members[number].kill()
+        self.members[number].wait()
+        for path in self.directory.glob(f"{number}.db*"):
+            path.unlink()
+
+    def get(self, number: int, name: str, before: str = "") -> str:
+        """Type ``before`` and a get, and return the last line of the replies."""
+        member = self.members[number]
+        print(f"{before}get {name}\nhelp", file=member.stdin, flush=True)
+        return str(
+            [*iter(member.stdout.readline, "commands: put NAME ITEMS, get NAME, delete NAME, leave\n")][-1].strip()
+        )
+
+    def read_items(self, number: int) -> list[str]:
+        with closing(sqlite3.connect(self.directory / f"{number}.db")) as db:
+            return [items for (items,) in db.execute("SELECT items FROM carts")]
+
+    def run_nodetool(self, command: str) -> str:
+        arguments = [sys.executable, "-m", "gossiper_tools.nodetool", "-h", self.host, *command.split()]
+        result = subprocess.run(arguments, capture_output=True, text=True, timeout=120, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    require_loopback_network()
+    with ExitStack() as stack:
+        yield Cluster(tmp_path, stack)
+
+
+def test_example_is_short() -> None:
+    assert len(SOURCE.splitlines()) <= 60
+
+
+@pytest.mark.slow
+def test_rows_survive_the_steps_of_the_guide(cluster: Cluster, eventually: Callable[..., None]) -> None:
+    def write_all(items: str) -> None:
+        def put(name: str) -> bool:
+            return cluster.get(0, name, f"put {name} {items}\n") == items
+
+        eventually(lambda: all(map(put, NAMES)), "all puts succeed", 60)
+
+    def wait_for_three_copies(items: str, member_count: int = 4) -> None:
+        def has_them() -> bool:
+            stored = [cluster.read_items(number) for number in range(member_count)]
+            return all(stored) and [each for part in stored for each in part] == [items] * 3 * len(NAMES)
+
+        eventually(has_them, "each row has three copies", 120)
+
+    for number in range(3):
+        cluster.start(number)
+    write_all("3 apples")
+    cluster.start(3)
+    wait_for_three_copies("3 apples")
+    assert "Replication factor: 3" in cluster.run_nodetool("status --wait-alive 4")
+    for name in NAMES[:3]:
+        owners = {int(endpoint[-1]) for endpoint in cluster.run_nodetool(f"getendpoints {name}").split()}
+        for number in owners:
+            with closing(sqlite3.connect(cluster.directory / f"{number}.db")) as db:
+                assert db.execute("SELECT 1 FROM carts WHERE name = ?", [name]).fetchall()
+    cluster.run_nodetool("repair")
+
+    cluster.destroy(3)
+    cluster.start(3)
+    wait_for_three_copies("3 apples")
+
+    with closing(sqlite3.connect(cluster.directory / "3.db")) as db:
+        db.execute("VACUUM INTO ?", [str(cluster.directory / "monday.db")])
+    write_all("1 pear")
+    wait_for_three_copies("1 pear")
+    cluster.destroy(3)
+    shutil.copy(cluster.directory / "monday.db", cluster.directory / "3.db")
+    cluster.start(3)
+    assert "3 apples" not in {cluster.get(3, name) for name in NAMES}
+    wait_for_three_copies("1 pear")
+
+    documented = GUIDE.partition("$ nodetool -p 7003 decommission\n")[2].partition("```")[0]
+    assert_output_matches(documented, cluster.run_nodetool("-p 7003 decommission"))
+    assert "repeat the request" in cluster.get(3, NAMES[0])
+    wait_for_three_copies("1 pear", 3)
