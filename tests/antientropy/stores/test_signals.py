@@ -16,6 +16,7 @@ from effort import scale_for_soak
 from interleaving import interleave
 from interrupts import call_in_thread, send_signals
 from repair_cluster import Store, make_rows, memory_cluster, run_repair
+from row_stores import KINDS, open_store
 
 from antientropy import LmdbRowStore, MemoryRowStore, RepairState, Row, StoreError, TokenRange
 from antientropy.core.rows import RowBatch
@@ -28,9 +29,9 @@ from antientropy.stores.lmdb import LmdbTransaction
 FULL = TokenRange.full()
 
 
-@pytest.fixture(params=["memory", "lmdb"])
+@pytest.fixture(params=KINDS)
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
-    store = MemoryRowStore() if request.param == "memory" else LmdbRowStore(tmp_path, durable=False)
+    store = open_store(request.param, tmp_path)
     yield store
     call_in_thread(store.close)
 
