@@ -157,6 +157,7 @@ async def test_store_of_a_kvstore_node(new: Path, old: Path) -> None:
         written = dump_lmdb(new) | {"rows.commit": (new / "rows.commit").read_bytes()}
         with check_bytes("kvstore_store", written) as sample:
             (old / "rows.commit").write_bytes(sample.pop("rows.commit"))
+            gossiper.config.data_dir = old
             with load_lmdb(old, sample) as store:
                 assert [store.get(row.key) for row in ROWS] == ROWS
                 assert (store.row_count, store.tombstone_count, store.commit_count) == (3, 1, 1)
@@ -166,7 +167,6 @@ async def test_store_of_a_kvstore_node(new: Path, old: Path) -> None:
                 assert np.flatnonzero(marks.is_confirmed).tolist() == [0, 1]
                 with Replica(store) as replica:
                     assert (replica.epoch, scrub_next_partition(replica).partition) == (3, 1)
-                gossiper.config.data_dir = old
                 loaded, _ = await Ring(gossiper, store, executor, None).load()
                 assert loaded == roster.with_member(replace(local, sequence=1))
                 marker = CommitMarker(gossiper, store)
