@@ -29,6 +29,7 @@ SEEDS_PER_MODE = {
     "--ring": 4,
     "--leaders": 4,
     "--store": 4,
+    "--store --database": 4,
     "--overload": 20,
 }
 #: The number of gossip simulations per random schedule of faults, for a default total of 2,000.
@@ -59,7 +60,7 @@ def main() -> int:
         [sys.executable, "-m", "tests.simulation.schedules", "--first", str(options.first), "--seeds", schedule_count],
         [*simulation, "--count", str(options.seeds)],
         *(
-            [*simulation, "--count", str(max(1, options.seeds // ratio)), mode]
+            [*simulation, "--count", str(max(1, options.seeds // ratio)), *mode.split()]
             for mode, ratio in SEEDS_PER_MODE.items()
         ),
         [sys.executable, "-m", "tests.support.memory_soak", "--calls", call_count],

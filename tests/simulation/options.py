@@ -38,6 +38,8 @@ class Options:
     seed: int
     store: bool = False
     """Whether to run sharded nodes and their clients instead of standalone gossipers."""
+    database: bool = False
+    """Whether the sharded nodes keep their rows in an ``ApplicationRowStore``."""
     leaders: bool = False
     """Whether to check leadership instead of the convergence of states."""
     schedules: bool = False
@@ -60,6 +62,7 @@ class Options:
         arguments = ["python", "-m", "tests.simulation", "--seed", str(self.seed)]
         arguments += ["--store"] * self.store + ["--schedules"] * self.schedules + ["--replicator"] * self.replicator
         arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload + ["--map"] * self.map
+        arguments += ["--database"] * self.database
         arguments += ["--ring"] * self.ring + ([] if self.nodes is None else ["--nodes", str(self.nodes)])
         return shlex.join([*arguments, "--seconds", f"{self.seconds:.17g}"])
 
@@ -132,6 +135,13 @@ STORE_FAULT_RATES: Final[Mapping[str, Rate]] = {
     "slow": Rate(0.3, 0.05, 0.2),
     "links": Rate(0.3, 0.05, 0.15),
 }
+#: The further faults of a store in an application's database, and higher rates for those that end in a scan.
+DATABASE_FAULT_RATES: Final[Mapping[str, Rate]] = {
+    "failing_functions": Rate(0.9, 0.2, 0.6),
+    "slow_functions": Rate(0.4, 0.05, 0.2),
+    "crash_at_write": Rate(0.6, 0.1, 0.3),
+    "restore": Rate(0.6, 0.15, 0.4),
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,7 +206,8 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
     )
     if options.store:
         factor = rng.choices([1, 2, 3, 5], [4, 4, 11, 1])[0]
-        rates = STORE_ACTION_RATES if rng.random() < FAULTLESS_FRACTION else {**STORE_ACTION_RATES, **STORE_FAULT_RATES}
+        fault_rates = {**STORE_FAULT_RATES, **(DATABASE_FAULT_RATES if options.database else {})}
+        rates = STORE_ACTION_RATES if rng.random() < FAULTLESS_FRACTION else {**STORE_ACTION_RATES, **fault_rates}
         return replace(
             swarm,
             nodes=options.nodes or max(2, factor + rng.choice([0, 0, 1])),

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from antientropy import MemoryRowStore, TokenRange
+from antientropy import ApplicationRowStore, MemoryRowStore, TokenRange
 from antientropy.core.tokens import PartitionMask, TokenSet
 from antientropy.core.tombstones import Watermarks
 from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
@@ -152,6 +152,31 @@ def test_store_that_drops_too_many_rows_is_detected(monkeypatch: pytest.MonkeyPa
 def test_exception_that_is_only_logged_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemoryRowStore, "purge", lambda *_: 1 / 0)
     assert_detected("internal_error", seeds=SEEDS[:3], store=True, seconds=STORE_SECONDS)
+
+
+@pytest.mark.slow
+def test_store_that_does_not_read_its_keys_again_after_an_exception_is_detected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def assume_rollback(store: ApplicationRowStore) -> None:
+        store._unsettled, store._replacing = None, {}
+
+    monkeypatch.setattr(ApplicationRowStore, "_settle_failed_write", assume_rollback)
+    # The index then lacks a row that the database has. No repair streams it, and the next scan rejects the database.
+    assert_detected(
+        "replicas_differ", "handoff_stuck", seeds=(17, 27, 20, *SEEDS), store=True, database=True, seconds=STORE_SECONDS
+    )
+
+
+@pytest.mark.slow
+def test_store_that_scans_again_after_an_exception_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    def forget_index(store: ApplicationRowStore) -> None:
+        if store._unsettled is not None:
+            store._unsettled, store._replacing = None, {}
+            store._scan()
+
+    monkeypatch.setattr(ApplicationRowStore, "_settle_failed_write", forget_index)
+    assert_detected("second_scan", seeds=(25, *SEEDS), store=True, database=True, seconds=STORE_SECONDS)
 
 
 DEAD = Member(host_id="dead", endpoint="h:1", replication_factor=2, joined=1, generation=1)

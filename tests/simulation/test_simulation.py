@@ -16,6 +16,7 @@ from tests.simulation.__main__ import main
 from tests.simulation.faults import FAULTS
 from tests.simulation.jobs.plan import FAMILIES
 from tests.simulation.options import (
+    DATABASE_FAULT_RATES,
     GOSSIP_RATES,
     JOB_SECONDS,
     LATE_GOSSIP_RATES,
@@ -38,6 +39,8 @@ GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203
 #: Seed 28 has the real placement, several data centers and shared sessions.
 #: The last seed once made a coordinator finish its decommission during a request.
 STORE_SEEDS = (*range(8), 28, 8910036)
+#: These run until each fault of a database has occurred. The later ones stand in if a change alters the first runs.
+DATABASE_SEEDS = (1, 2, 25, 27, 37, 14, 12, 0, 8, 11, *range(40, 60))
 #: The first of these seeds recycles members, and the others inject faults.
 #: In 881045, the only seed is replaced while another node knows no peer.
 LEADER_SEEDS = (0, 18, 129, 925, 881045)
@@ -74,6 +77,20 @@ def test_store_is_linearizable_and_comes_to_rest() -> None:
         covered.update(name for name, count in counts.items() if count)
     assert covered >= {"writes", "reads", "requests that had to succeed", "rows dropped", "tombstones purged"}
     assert covered >= {"shared sessions", "seeds with several data centers"}
+
+
+@pytest.mark.slow
+def test_store_in_a_failing_database_is_linearizable_and_comes_to_rest() -> None:
+    missing = {"writes", "reads", "requests that had to succeed", "scans of a backup", "crashes before save"}
+    missing |= {"failures before table write", "failures after table write"}
+    for name in ("scan", "get", "save", "drop"):
+        missing |= {f"failures {moment} {name}" for moment in ("before", "within", "after")}
+    for seed in DATABASE_SEEDS:
+        counts = assert_no_violation(Options(seed=seed, store=True, database=True, seconds=STORE_SECONDS))
+        missing -= {name for name, count in counts.items() if count}
+        if not missing:
+            break
+    assert not missing
 
 
 @pytest.mark.slow
@@ -131,15 +148,15 @@ def test_starved_member_may_be_convicted_once_each_voter_has_probed_for_the_long
 
 def test_every_fault_has_a_rate() -> None:
     assert FAULTS.keys() == GOSSIP_RATES.keys() | LEADER_RATES.keys() | LATE_GOSSIP_RATES.keys()
-    assert STORE_FAULTS.keys() == STORE_ACTION_RATES.keys() | STORE_FAULT_RATES.keys()
+    assert STORE_FAULTS.keys() == STORE_ACTION_RATES.keys() | STORE_FAULT_RATES.keys() | DATABASE_FAULT_RATES.keys()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [[], ["--store"]], ids=["gossip", "store"])
+@pytest.mark.parametrize("kind", [[], ["--store"], ["--store", "--database"]], ids=["gossip", "store", "database"])
 def test_run_is_deterministic(kind: list[str]) -> None:
     """A seed always produces the same result, even in another process with a different string hash seed."""
     seed = 5  # This run is short.
-    options = Options(seed=seed, seconds=10, store="--store" in kind)
+    options = Options(seed=seed, seconds=10, store="--store" in kind, database="--database" in kind)
     local_result = run_seed(options)
     command = [sys.executable, "-m", "tests.simulation", "--seed", str(seed), "--seconds", "10", *kind]
     environment = {**os.environ, "PYTHONHASHSEED": "7"}

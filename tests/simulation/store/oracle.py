@@ -14,6 +14,8 @@ resurrected_row
     Once a tombstone has been purged, no holder has or accepts an older row for its key.
 lost_row
     A disk removes no value from a partition that it holds.
+second_scan
+    A process that has loaded the rows of an application's database does not scan them again.
 member_forgotten
     A member is removed only by an operator, or after it has handed everything off. There is one exception. Two new
     nodes can take the place of the same member before either learns of the other, one by ``replace`` and one by using
@@ -48,6 +50,8 @@ class Disk:
     """The highest version that the disk has ever had for each key."""
     roster: Roster = field(default_factory=Roster)
     """The roster that a node has last saved on this disk."""
+    has_unreported_roster: bool = False
+    """True if a database has committed a later roster, but the write has raised. The node then keeps the old one."""
     awaited_keys: list[bytes] = field(default_factory=list)
     """The keys that the node has owned ever since it started, until it is ready. It may take over others later."""
     is_lost: bool = False
@@ -163,6 +167,19 @@ class Oracle:
         """Check a disk whose node has just reported that it is ready."""
         while disk.awaited_keys:
             self.check_complete(disk, disk.awaited_keys.pop(), "is ready")
+
+    # -- an application's database -----------------------------------------------------------------------------------
+
+    def record_fault(self, disk: Disk, name: str) -> None:
+        """Count a failure or a crash in a function of the database."""
+        self._log(f"{disk.name} fault: {name}")
+        self._counts[name] += 1
+
+    def record_scan(self, disk: Disk, *, is_repeated: bool) -> None:
+        """Check a scan that has returned all rows."""
+        self._counts["scans of a backup" if disk.is_backup else "scans of a database"] += 1
+        if is_repeated:
+            self._fail("second_scan", f"{disk.name} was scanned again without a restart")
 
     # -- changes to a disk -------------------------------------------------------------------------------------------
 
