@@ -50,6 +50,7 @@ TIMED: Final = (
     "processes",
     "footprint",
     "sharded_fill",
+    "sharded_database",
     "shared_map",
     "calls",
     "own_store",

@@ -385,6 +385,13 @@ def test_empty_shard_replica_is_filled_and_restarted() -> None:
     assert min(result["rows_per_second"], result["peak_mb"], result["restart_seconds"], result["put_ms"]) > 0
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+@pytest.mark.soak
+def test_sharded_store_on_sqlite_is_compared_with_a_scan_and_with_kvstore() -> None:
+    result = run_benchmark("sharded_database", "--rows=20000", "--runs=1", "--puts=10")
+    assert min(result["bytes_per_row"], result["start_ratio"], result["put_ratio"], result["database_ms"]) > 0
+
+
 def test_rumours_are_faster_than_digests() -> None:
     rumours = run_virtual(spread.measure(12, 3))[0]
     with imitate_cassandra("Cassandra-style"):
