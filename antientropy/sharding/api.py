@@ -206,7 +206,8 @@ class AsyncShardedStore:
             The number of rows that this call has written.
 
         Raises:
-            ShardedStoreError: A row is too large, in which case none is written, or a request failed.
+            ShardedStoreError: A row is too large, in which case none is written. Also if a request failed, or if the
+                two calls of ``scan`` returned different rows.
         """
         return await import_rows(await self._guest.get_node(self._timeout_seconds), scan)
 

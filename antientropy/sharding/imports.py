@@ -11,7 +11,7 @@ These rules make it safe to repeat:
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncGenerator, AsyncIterable, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Mapping
 from contextlib import aclosing
 from itertools import islice
 from typing import Any, Final
@@ -29,20 +29,39 @@ from antientropy.stores.base import check_row
 from peerkit.tasks import WorkerPool
 
 _PAGE_ROWS: Final = 250
+#: The number of attempts for one batch. Its versions are too old as soon as any repair raises a write fence.
+_ATTEMPTS_MAX: Final = 10
 
 
 async def import_rows(node: ShardedNode, scan: Callable[[], Any]) -> int:
     """Return the number of rows that were written, or raise ``RequestError``."""
-    fingerprint = count = 0
-    async for batch in _read_batches(scan):
-        fingerprint += sum(int.from_bytes(row_digest(key, 0, False, value), "big") for key, value in batch.items())
-    if not fingerprint or await node.has_imported(fingerprint := fingerprint % 2**64):
+    fingerprint = sum([_compute_fingerprint(batch) async for batch in _read_batches(scan)]) % 2**64
+    if not fingerprint or await node.has_imported(fingerprint):
         return 0
+    count = imported = 0
     async with aclosing(_read_batches(scan)) as batches:
         async for batch in batches:
-            count += await node.insert(batch)
+            count += await _insert(node, batch)
+            imported += _compute_fingerprint(batch)
+    if imported % 2**64 != fingerprint:
+        message = "scan() has returned other rows at its second call; each call must run the query on unchanged rows"
+        raise RequestError(message, Reason.INVALID_REQUEST)
     await node.record_import(fingerprint)
     return count
+
+
+def _compute_fingerprint(batch: Mapping[bytes, bytes]) -> int:
+    return sum(int.from_bytes(row_digest(key, 0, False, value), "big") for key, value in batch.items())
+
+
+async def _insert(node: ShardedNode, batch: Mapping[bytes, bytes]) -> int:
+    for _ in range(_ATTEMPTS_MAX - 1):
+        try:
+            return await node.insert(batch)
+        except RequestError as error:
+            if error.reason is not Reason.TOO_OLD:
+                raise
+    return await node.insert(batch)
 
 
 async def _read_batches(scan: Callable[[], Any]) -> AsyncGenerator[dict[bytes, bytes], None]:

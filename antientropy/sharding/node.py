@@ -510,9 +510,10 @@ class ShardedNode:
         return await self._coordinator.insert(values)
 
     async def has_imported(self, fingerprint: int) -> bool:
-        """Return True if this node or a live peer knows that an import has finished."""
+        """Return True if this node or a live peer knows that an import has finished, or raise ``RequestError``."""
         if fingerprint not in self.roster.imports:
             await self._exchange.exchange_with_newcomers()
+            await self.read([b"any"])  # Without a quorum, all peers that know of the import may be down.
             await self._exchange.exchange_with(self.roster.members)
         return fingerprint in self.roster.imports
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from dict_database import DictDatabase
-from replicated_dicts import in_cluster
+from replicated_dicts import fail, in_cluster
 
 from antientropy import (
     ApplicationStore,
@@ -24,6 +24,7 @@ from antientropy import (
     SharedMap,
     StoreError,
 )
+from antientropy.sharding.coordinator import Coordinator
 from gossiper import AsyncGossiper, Gossiper, LifecycleError
 from gossiper.testing import MemoryCluster
 
@@ -181,6 +182,72 @@ def test_import_survives_a_failure_yields_to_writes_and_is_not_repeated() -> Non
         (late,) = await start_shops(cluster, 1, **QUICK_PURGE)
         assert await late.carts.import_rows(scan_async) == 0
         assert await carts.get_many(["old0", "old1", "old1098", "old1099"]) == {"old0": "newer", "old1098": "x"}
+
+
+def test_import_yields_to_a_write_that_has_reached_only_one_replica() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        first, *others = shops = await start_shops(cluster, 3)
+        for shop in others:
+            shop.database.save = fail
+        with pytest.raises(ShardedStoreError):
+            await first.carts.put("ada", "newer")
+        await wait_for_copies(cluster, shops, 1)
+        for shop in others:
+            del shop.database.save
+        first.database.get = fail  # It still reports its version, but the other two answer the read.
+        await first.carts.import_rows(lambda: [("ada", "old")])
+        assert max((shop.database.rows["ada"] for shop in shops), key=lambda row: row[1])[2] == "newer"
+
+
+@pytest.mark.slow
+def test_import_continues_after_a_repair_has_raised_the_write_fence(monkeypatch: pytest.MonkeyPatch) -> None:
+    read, delays = Coordinator.read, [100]
+
+    async def read_slowly(self: Coordinator, keys: list[bytes], *, local: bool) -> Any:
+        if len(keys) == len(CARTS) and delays:
+            await asyncio.sleep(delays.pop())
+        return await read(self, keys, local=local)
+
+    monkeypatch.setattr(Coordinator, "read", read_slowly)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        shops = await start_shops(cluster, 3, **QUICK_PURGE)
+        assert await shops[0].carts.import_rows(CARTS.items) == len(CARTS)
+        assert not delays
+        assert await shops[1].carts.get_many(CARTS) == CARTS
+
+
+def test_import_whose_second_scan_differs_is_not_recorded() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (shop,), cursor = await start_shops(cluster, 1, replication_factor=1), iter(CARTS.items())
+        with pytest.raises(ShardedStoreError, match="second call"):
+            await shop.carts.import_rows(lambda: cursor)
+        assert await shop.carts.import_rows(CARTS.items) == len(CARTS)
+
+
+def test_member_that_has_missed_an_import_does_not_repeat_it_when_its_peers_return() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        late, *others = await start_shops(cluster, 3)
+        await asyncio.sleep(5)  # All members learn that the others are complete.
+        await cluster.kill(late.member)
+        await others[0].carts.import_rows(CARTS.items)
+        for shop in others:
+            await cluster.kill(shop.member)
+        await cluster.restart(late.member)
+        await asyncio.sleep(60)
+        scans: list[None] = []
+
+        async def scan() -> Any:
+            scans.append(None)
+            return CARTS.items()
+
+        with pytest.raises(ShardedStoreError, match="replicas"):
+            await late.carts.import_rows(scan)
+        assert len(scans) == 1, "it would write if the peers returned during a second scan"
 
 
 def test_rejected_value_fails_only_its_request() -> None:
