@@ -22,7 +22,7 @@ from antientropy.sharding.exchange import RosterExchange
 from antientropy.sharding.handoff import Handoff
 from antientropy.sharding.ring import REMOVED_MESSAGE, Ring
 from antientropy.stores.base import RowStore
-from gossiper import AsyncGossiper, DeliveryError, LeaveReport
+from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport, Status
 from peerkit.logs import get_logger
 from peerkit.text import format_count
 
@@ -115,6 +115,7 @@ class Commands:
         if self._is_handed_off or self.failure:
             return ""  # The peers keep a member that may still have rows in their rosters.
         self._is_member_leaving = True
+        was_leaving = self.is_started and self._ring.member.is_leaving  # An operator's decommission must continue.
         try:
             while True:
                 try:
@@ -126,7 +127,8 @@ class Commands:
                     return ""
         finally:
             with suppress(ClusterError, StoreError):  # The node has left, or has stopped.
-                await self.cancel_decommission()
+                if not was_leaving:
+                    await self.cancel_decommission()
             self._is_member_leaving = False
 
     async def _begin_decommission(self, *, force: bool) -> None:
@@ -186,15 +188,23 @@ class Commands:
             if is_known and self._handoff.status().is_idle:
                 if self._application is not None:
                     await self._application.stop_serving("leaving")
-                self._gossiper.set_health(serving=False, reason="leaving")
-                self._is_handed_off = True
-                if not self._is_member_leaving:
-                    with suppress(DeliveryError):  # The node has left nevertheless, and the gossiper has logged it.
-                        self.leave_report = await self._gossiper.leave()
+                await self._leave_gossip()
                 # The next start needs ``rejoin``, even if it reaches no peer. On a full disk, the peers know it too.
                 with suppress(StoreError):
                     await self._ring.remove(Roster(removed={self._ring.host_id: self._ring.member.last_generation}))
                 self.has_left = True
+
+    async def _leave_gossip(self) -> None:
+        gossiper = self._gossiper
+        try:
+            gossiper.set_health(serving=False, reason="leaving")
+            self._is_handed_off = True
+            if not self._is_member_leaving:
+                with suppress(DeliveryError):  # The node has left nevertheless, and the gossiper has logged the error.
+                    self.leave_report = await gossiper.leave()
+        except GossipError:  # The application's own leave() may have come first.
+            if (view := gossiper.member(gossiper.endpoint)) is None or view.status != Status.LEFT:
+                raise
 
     # --- other commands ---
 

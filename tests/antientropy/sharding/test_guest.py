@@ -250,6 +250,37 @@ def test_member_that_has_missed_an_import_does_not_repeat_it_when_its_peers_retu
         assert len(scans) == 1, "it would write if the peers returned during a second scan"
 
 
+@pytest.mark.slow
+def test_leave_that_gives_up_does_not_cancel_the_decommission_of_an_operator() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        shops = await start_shops(cluster, 4)
+        await shops[0].carts.write(CARTS)
+        await wait_for_copies(cluster, shops, 3 * len(CARTS))
+        shops[1].database.save = fail
+        decommission = asyncio.create_task((await shops[0].carts._guest.get_node(None)).decommission())
+        await asyncio.sleep(5)
+        with pytest.raises(LifecycleError, match="stays"):
+            await shops[0].member.leave()
+        del shops[1].database.save
+        await decommission
+        assert not shops[0].database.rows
+
+
+def test_decommission_finishes_if_a_leave_overtakes_its_last_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        shop, leaves = (await start_shops(cluster, 4))[0], list[asyncio.Task[Any]]()
+
+        async def start_leave(_: str) -> None:
+            leaves.append(asyncio.create_task(shop.member.leave()))
+            await asyncio.sleep(0.2)
+
+        monkeypatch.setattr(shop.carts._guest.requests, "stop_serving", start_leave)
+        await (await shop.carts._guest.get_node(None)).decommission(timeout_seconds=100)
+        assert len((await leaves[0]).informed_peers) == 3
+
+
 def test_rejected_value_fails_only_its_request() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
