@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AbstractContextManager, asynccontextmanager
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from random import Random
 from typing import Any, Final
 
@@ -50,10 +50,11 @@ class Guest:
         member.environment.handoffs.append(lambda: self._node.hand_off())  # noqa: PLW0108 - as above
         prepare_gossiper(member)
 
-    def _claim(self) -> str | None:
+    def _claim(self, undo: ExitStack) -> str | None:
         """Apply rule 1, and create the node, whose services the member needs before it opens its port."""
         config, environment = self.member.config, self.member.environment
         self._rows.claim(config.cluster_name)
+        undo.callback(self._rows.release)  # The start may fail before it reaches the attachment.
         options = {**self._options, "clock": environment.wall_clock, "application": self.requests}
         if environment.memory_network is not None:
             options["transport"] = memory.MemoryPeerTransport(environment.memory_network, config.listen)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -28,6 +29,7 @@ class Environment:
         handovers: The idempotent steps that precede a drain or a leave of this start, and cannot prevent it.
         list_refusing_seeds: A function that returns the seeds on other hosts that run with other credentials.
         claims: The blocking steps that precede each start. Each may return the host ID for a member that has none yet.
+            Each receives a stack for the callbacks that undo it, which run if the start fails.
         set_obstacle: A function that takes the reason why an attachment cannot serve, or an empty string. The member is
             then not ready, but unlike with ``withhold_readiness``, its start does not wait.
         page_sections: The functions that return the parts "ring" and "repairs" of the status page. They may block.
@@ -41,6 +43,6 @@ class Environment:
     handoffs: list[Handoff]
     handovers: list[Handoff]
     list_refusing_seeds: Callable[[], list[str]]
-    claims: list[Callable[[], str | None]]
+    claims: list[Callable[[ExitStack], str | None]]
     set_obstacle: Callable[[str], None]
     page_sections: dict[str, Callable[[], object]]

@@ -9,7 +9,7 @@ import asyncio
 import atexit
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from enum import Enum, auto
 from functools import partial
 
@@ -24,6 +24,7 @@ from gossiper.member.threads.child_exit import call_at_child_exit
 from gossiper.member.threads.protocol_loop import ProtocolLoop, get_handler_loop, get_running_loop_or_none
 from gossiper.member.threads.subscriptions import Subscription
 from peerkit.log_queue import flush_logs
+from peerkit.tasks import run_to_completion
 
 
 class Stage(Enum):
@@ -88,9 +89,11 @@ class Instance:
             if runner.watchdog is not None:
                 runner.watchdog.monitor_loop(self._application_loop, max(1.0, runner.config.acceptable_pause_seconds))
         self._register_exit_handler()  # A blocking start() that is interrupted returns before the stop has finished.
+        undo_claims = ExitStack()
         try:
             for claim in self._registrations.claims:
-                runner.files.default_host_id = await asyncio.to_thread(claim)
+                await run_to_completion(claiming := asyncio.create_task(asyncio.to_thread(claim, undo_claims)))
+                runner.files.default_host_id = claiming.result()
             if self.stage is not Stage.STARTING:
                 raise NotRunningError("the gossiper was stopped while it was starting")  # noqa: TRY301 - stop() must follow
             await self._loop.run(runner.start)
@@ -99,6 +102,7 @@ class Instance:
         except BaseException:
             with suppress(DeliveryError):  # It is logged too, and must not hide the cause.
                 await self.stop()
+            undo_claims.close()
             raise
         self._register_exit_handler()  # The last handler runs first, and the attachments may have registered their own.
         if self._loop.own_thread:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, ExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
@@ -48,7 +48,7 @@ class Registrations:
         self.services: list[Callable[[grpc.aio.Server], None]] = []
         self.attachments: list[Callable[[], AbstractAsyncContextManager[object]]] = []
         self.handoffs: list[Handoff] = []
-        self.claims: list[Callable[[], str | None]] = []
+        self.claims: list[Callable[[ExitStack], str | None]] = []
         self.page_sections: dict[str, Callable[[], object]] = {}
         self.handlers: dict[str, Callable[..., object]] = {}
         self.leader_jobs: dict[str, Job] = {}

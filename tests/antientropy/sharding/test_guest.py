@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -25,7 +27,7 @@ from antientropy import (
     StoreError,
 )
 from antientropy.sharding.coordinator import Coordinator
-from gossiper import AsyncGossiper, Gossiper, LifecycleError
+from gossiper import AsyncGossiper, Gossiper, GossipError, LifecycleError
 from gossiper.testing import MemoryCluster
 
 CARTS: dict[Any, Any] = {f"cart{number}": f"items{number}" for number in range(40)} | {7: 8, b"\xffs": b"", "7": ""}
@@ -279,6 +281,28 @@ def test_decommission_finishes_if_a_leave_overtakes_its_last_step(monkeypatch: p
         monkeypatch.setattr(shop.carts._guest.requests, "stop_serving", start_leave)
         await (await shop.carts._guest.get_node(None)).decommission(timeout_seconds=100)
         assert len((await leaves[0]).informed_peers) == 3
+
+
+@pytest.mark.parametrize("cause", ["port", "attachment", "stop"])
+async def test_start_that_fails_releases_the_database(cause: str) -> None:
+    @asynccontextmanager
+    async def open_pool(_: AsyncGossiper) -> AsyncIterator[None]:
+        if cause == "attachment":
+            fail()
+        yield
+
+    database = DictDatabase()
+    with socket.create_server(("127.0.0.1", 0)) as occupant:
+        member = AsyncGossiper("shop", listen=f"127.0.0.1:{occupant.getsockname()[1] if cause == 'port' else 0}")
+        member.attach(open_pool)
+        AsyncShardedStore(member, "carts", database.open(), replication_factor=1)
+        if cause == "stop":
+            loop = asyncio.get_running_loop()
+            member.environment.claims.append(lambda _: asyncio.run_coroutine_threadsafe(member.stop(), loop).result())
+        with pytest.raises((GossipError, OSError)):
+            await member.start()
+    with database.open() as rows:
+        rows.claim("shop")
 
 
 def test_rejected_value_fails_only_its_request() -> None:
