@@ -22,6 +22,7 @@ from typing import Final
 
 from antientropy.errors import StoreError
 from antientropy.stores.base import RowStore
+from antientropy.stores.memory import MemoryRowStore
 from gossiper import AsyncGossiper
 from peerkit.files import create_directory, make_private, read_file
 from peerkit.system import sync_directory, sync_file
@@ -55,9 +56,11 @@ class CommitMarker:
     def _path(self) -> Path | None:
         if (data_dir := self._gossiper.config.data_dir) is not None:
             return data_dir / MARKER_NAME
-        if self._gossiper.environment.memory_network is None:
+        environment = self._gossiper.environment
+        # A store in memory has no backups, and would leave another file at each start.
+        if environment.memory_network is None and not isinstance(self._store, MemoryRowStore):
             with suppress(OSError):
-                create_directory(directory := open_user_directory() / "stores")
+                create_directory(directory := environment.locate(open_user_directory() / "stores"))
                 return directory / f"{self._gossiper.host_id}.commit"
         return None
 

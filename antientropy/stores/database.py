@@ -21,6 +21,7 @@ from base64 import b64decode, b64encode
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -69,6 +70,7 @@ class Database:
         self._functions, self._table = functions, system_table
         self._loop: tuple[asyncio.AbstractEventLoop, int] | None = None
         self._file_lock: FileLock | None = None
+        self._lock_path: Path
         self._metadata: dict[str, bytes | None] = {}
         self._uncertain_names: set[str] = set()
         """The metadata entries whose write has raised an exception. They must get their old value back."""
@@ -87,15 +89,20 @@ class Database:
             self._metadata, self._uncertain_names, self.failure = {}, set(), None
             with suppress(OSError):  # Without a lock, a second process is still noticed at the next write.
                 create_directory(directory := open_user_directory() / "stores")
-                try:
-                    self._file_lock = FileLock(directory / f"{hashing.token_of(store_id.encode()):016x}.lock")
-                except BlockingIOError:
-                    message = "this database, or a copy of it, is in use by another store; give each process its own"
-                    raise StoreInUseError(message) from None
+                self._lock_path = directory / f"{hashing.token_of(store_id.encode()):016x}.lock"
+                with suppress(BlockingIOError):
+                    lock = FileLock(self._lock_path)
+                    if self._lock_path.exists():  # Otherwise it was opened just before its last holder removed it.
+                        self._file_lock = lock
+                        return
+                    lock.release()
+                raise StoreInUseError("this database, or a copy, is in use by another store; give each process its own")
 
     def release(self) -> None:
         """Undo :meth:`claim`."""
-        if self._file_lock is not None:
+        if self._file_lock is not None and self._file_lock.is_locked:
+            with suppress(OSError):
+                self._lock_path.unlink()
             self._file_lock.release()
 
     def _call(self, name: str, function: Callable[..., Any], *arguments: object) -> Any:

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -28,7 +29,7 @@ from antientropy import (
 )
 from antientropy.sharding.coordinator import Coordinator
 from gossiper import AsyncGossiper, Gossiper, GossipError, LifecycleError
-from gossiper.testing import MemoryCluster
+from gossiper.testing import MemoryCluster, isolated
 
 CARTS: dict[Any, Any] = {f"cart{number}": f"items{number}" for number in range(40)} | {7: 8, b"\xffs": b"", "7": ""}
 QUICK_PURGE = {"config": RepairConfig(propagation_delay_seconds=5), "schedule": SchedulerSettings(period_seconds=30)}
@@ -303,6 +304,20 @@ async def test_start_that_fails_releases_the_database(cause: str) -> None:
             await member.start()
     with database.open() as rows:
         rows.claim("shop")
+
+
+def test_temporary_stores_leave_no_file_in_the_state_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def use(rows: Any) -> None:
+        member = Gossiper("shop", listen="127.0.0.1:0", interval_seconds=0.05, plaintext=True)
+        carts = ShardedStore(member, "carts", rows, replication_factor=1)
+        with member:
+            carts.put("ada", "apples")
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    use(MemoryRowStore())
+    with isolated():
+        use(DictDatabase().open())
+    assert not [path for path in tmp_path.rglob("*") if path.is_file()]
 
 
 def test_rejected_value_fails_only_its_request() -> None:
