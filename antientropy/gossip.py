@@ -1,4 +1,4 @@
-"""The helpers for a gossiper that the service, the replicator, the map and kvstore share."""
+"""The helpers for a gossiper that the service, the replicator, the map and the sharded store share."""
 
 from __future__ import annotations
 

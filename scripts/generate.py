@@ -13,7 +13,7 @@ from importlib import resources
 from pathlib import Path
 
 import antientropy.repair.metrics as antientropy
-import antientropy.sharding.metrics as kvstore
+import antientropy.sharding.metrics as sharding
 import gossiper.metrics as gossiper
 from gossiper.core.state.liveness import TRANSITIONS
 from scripts.liveness_diagram import render_diagram
@@ -74,17 +74,17 @@ errors, overdue jobs, overdue repairs and lost partitions. Each alert's descript
 |---|---|
 | `MemberDown` | A member has been down for two minutes without having announced its stop. |
 | `NoMemberReports` | No member has reported for two minutes, because all are down, drained or unreachable. |
-| `KvstoreNodeIsDown` | A kvstore node has been down for five minutes. Stopped and drained nodes count too. |
-| `NoKvstoreNodeReports` | No kvstore node has reported for two minutes, although one did within the last day. |
-| `QuorumIsLost` | A kvstore node has seen partitions without a quorum for a minute. |
-| `RequestsFail` | More than 5% of kvstore's reads or writes have failed for three minutes. |
+| `KvstoreNodeIsDown` | A sharded node has been down for five minutes. Stopped and drained nodes count too. |
+| `NoKvstoreNodeReports` | No sharded node has reported for two minutes, although one did within the last day. |
+| `QuorumIsLost` | A sharded node has seen partitions without a quorum for a minute. |
+| `RequestsFail` | More than 5% of a sharded store's reads or writes have failed for three minutes. |
 | `PartitionsLackACopy` | Partitions have had fewer live copies than the replication factor for 30 minutes. |
 | `ReplicasStayApart` | The repairs or the pushes of a `Replicator` have kept failing for 15 minutes. |
 | `StoreCannotBeFilled` | The copies that fill a keyspace's stores have kept failing for 15 minutes, across restarts. |
 
 No alert fires for a rollout, a recycled worker or a scale-down in which the members stop cleanly. The same holds for a
-rolling restart of kvstore with three copies, if each node returns within five minutes. A drained member no longer
-reports members, jobs or partitions, because its view of the cluster is out of date.
+rolling restart of a sharded store with three copies, if each node returns within five minutes. A drained member no
+longer reports members, jobs or partitions, because its view of the cluster is out of date.
 
 The time of `PartitionsLackACopy` restarts when a node returns or is removed, so that the handoff can finish.
 
@@ -185,7 +185,7 @@ def render_metrics_page() -> str:
         "Gossip": gossiper.TEXTS,
         "Shared map": antientropy.MAP_TEXTS,
         "Repair": antientropy.TEXTS,
-        "kvstore": kvstore.TEXTS,
+        "Sharded store": sharding.TEXTS,
     }
     for title, texts in sections.items():
         lines += [f"\n## {title} metrics\n", "| Metric | Labels | Description |", "|---|---|---|"]

@@ -12,7 +12,7 @@ TEXTS: Final = MappingProxyType(
         "Its `_count` gives their rate. operation is get, write or scan.",
         "kvstore_request_errors_total{operation,reason}": "Client requests that failed. reason is the code of the "
         "error, or cancelled if the client gave up first.",
-        "kvstore_node_down{endpoint}": "1 for each member of the kvstore cluster that is stopped, drained or "
+        "kvstore_node_down{endpoint}": "1 for each member of the sharded store that is stopped, drained or "
         "unreachable. Each node also reports 0 for itself.",
         "kvstore_partitions_unavailable{keyspace}": "Partitions of the cluster whose live replicas are not a quorum.",
         "kvstore_partitions_underreplicated{keyspace}": "Partitions of the cluster that have fewer live and complete "

@@ -21,7 +21,7 @@ APPLICATION_EVENTS_MAX: Final = 50
 #: The number of keys that are kept of one change, and the length at which their values are truncated.
 KEYS_PER_EVENT_MAX: Final = 8
 VALUE_CHARS_MAX: Final = 100
-#: The prefix of the keys that kvstore publishes for its own use.
+#: The prefix of the keys that a sharded store publishes for its own use.
 INTERNAL_PREFIX: Final = "kvstore."
 #: The keys whose values any visitor may see. Those of an application may be confidential, such as a database's URL.
 PUBLIC_KEYS: Final = frozenset(ApplicationState) - {ApplicationState.LOAD}

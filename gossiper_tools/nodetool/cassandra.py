@@ -42,8 +42,8 @@ _COMMANDS: Final = {
         "statusbinary statusthrift": "there is no CQL or Thrift; 'nodetool status' names nodes that are not serving",
         "stopdaemon": "a node may be part of an application; send SIGTERM to its process",
         "bootstrap join move rebuild": (
-            "kvstore and a Replicator fetch their rows automatically; under a placement, run 'nodetool repair' after "
-            "the owners have changed"
+            "sharded stores and replicators fetch their rows automatically; under a placement, run 'nodetool repair' "
+            "after the owners have changed"
         ),
         "getlogginglevels setlogginglevel": "the application sets the level; kvstore has --log-level",
         "gettimeout settimeout": "the application sets the timeout; kvstore has --request-timeout-seconds",
@@ -72,7 +72,7 @@ _OPTIONS: Final = {
         "-paxos-only --paxos-only -skip-paxos --skip-paxos": "there is no Paxos state to repair",
         "-iuk --ignore-unreplicated-keyspaces": "a keyspace with only one replica is not an error; omit it",
     },
-    "cleanup": {"-j --jobs": "kvstore drops partitions by itself, and this command only waits; omit it"},
+    "cleanup": {"-j --jobs": "a ShardedStore or kvstore drops partitions by itself, and this only waits; omit it"},
     "info": {"-T --tokens": "nodes own partitions instead of tokens; use 'nodetool ring'"},
     "list": {"-a --all": "finished repairs have their own list; use 'nodetool repair_admin history'"},
     "cancel": {"-f --force": "only its coordinators know about a repair; omit it, and connect to one"},

@@ -44,7 +44,7 @@ _REPAIR_COMMANDS: Final = (
     "getendpoints"
 )
 _UNSUPPORTED_REASONS: Final = {
-    _RING_SERVICE: ", which only kvstore has",
+    _RING_SERVICE: ", which only kvstore and a ShardedStore have",
     _PLACEMENT_SERVICE: (
         ", because it has no placement or its release is too old; if it has a placement, upgrade it from 0.4.0 or "
         "query a newer node"
@@ -115,7 +115,7 @@ class NodeClient:
         return self._call(self._repair, service, method, 0.0, fields)
 
     def call_ring(self, method: str, wait_seconds: float = 0.0, **fields: Any) -> Any:
-        """Call a ``RingAdminService`` method, which only the nodes of kvstore have."""
+        """Call a ``RingAdminService`` method, which only the nodes of a sharded store have."""
         return self._call(self._ring, _RING_SERVICE, method, wait_seconds, fields)
 
     def call_map(self, method: str, **fields: Any) -> Any:
@@ -127,7 +127,7 @@ class NodeClient:
         return self.call_ring("GetEndpoints", keyspace=keyspace, key=encode_key(key), key_type=type(key).__name__)
 
     def describe_ring(self, keyspace: str = "") -> ring_pb2.DescribeRingResponse | None:
-        """Return the node's view of the partitions, or None if it is not a node of kvstore."""
+        """Return the node's view of the partitions, or None if it has no sharded store."""
         try:
             return self._ring.DescribeRing(
                 ring_pb2.DescribeRingRequest(keyspace=keyspace), timeout=self.timeout_seconds

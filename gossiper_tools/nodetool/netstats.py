@@ -147,7 +147,7 @@ def _reasons_to_json(counts: dict[str, int]) -> list[dict[str, Any]]:
 def netstats(options: Options, *, watch: bool) -> None:
     """Show the progress of a handoff, and gossip traffic.
 
-    Only the nodes of kvstore hand off partitions. Message sizes are measured before compression, and exclude
+    Only sharded stores hand off partitions. Message sizes are measured before compression, and exclude
     gRPC and TCP overhead.
     """
 

@@ -1,6 +1,6 @@
-"""The ``ring`` and ``getendpoints`` commands, for kvstore and for a repair service with a placement.
+"""The ``ring`` and ``getendpoints`` commands, for a sharded store and for a repair service with a placement.
 
-A placement only names the owners. Its output therefore lacks kvstore's fields about quorums and the states of copies.
+A placement only names the owners. Its output therefore lacks the fields about quorums and the states of copies.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def _warn_of_states(partition: int, replicas: Iterable[str]) -> None:
     click.echo(f"nodetool: partition {partition} is currently on {', '.join(replicas)}", err=True)
 
 
-# --- kvstore ---
+# --- a sharded store ---
 
 
 def _format_replica(replica: PartitionReplica) -> str:
@@ -85,7 +85,7 @@ def _format_ring(view: DescribeRingResponse, partitions: Sequence[Partition]) ->
     return _format_page(view.keyspace, format_replication_factor(view), table, list_ring_warnings(view))
 
 
-def _show_kvstore_ring(options: Options, view: DescribeRingResponse, *, unsettled: bool) -> None:
+def _show_sharded_ring(options: Options, view: DescribeRingResponse, *, unsettled: bool) -> None:
     partitions = [entry for entry in view.partitions if not (unsettled and _is_settled(entry))]
     content = {
         "keyspace": view.keyspace,
@@ -99,7 +99,7 @@ def _show_kvstore_ring(options: Options, view: DescribeRingResponse, *, unsettle
     options.show(content, _format_ring(view, partitions))
 
 
-def _show_kvstore_endpoints(options: Options, response: GetEndpointsResponse, key: bytes) -> None:
+def _show_sharded_endpoints(options: Options, response: GetEndpointsResponse, key: bytes) -> None:
     partition, replicas = response.partition, response.partition.replicas
     owners = [replica.endpoint for replica in replicas if replica.owner]
     content = {
@@ -219,12 +219,12 @@ def ring(options: Options, keyspace: str, *, unsettled: bool) -> None:
 
     The primary is listed first. All keyspaces of a node have the same owners.
 
-    In kvstore, a new owner is pending, enrolling or filling until it has all rows. A previous owner serves reads until
-    then, and is draining until it has dropped the partition.
+    In a sharded store, a new owner is pending, enrolling or filling until it has all rows. A previous owner serves
+    reads until then, and is draining until it has dropped the partition.
     """
     with connect(options, keyspace=keyspace) as node:
         if (view := node.describe_ring(keyspace)) is not None:
-            _show_kvstore_ring(options, view, unsettled=unsettled)
+            _show_sharded_ring(options, view, unsettled=unsettled)
         else:
             placement = _fetch_placement(node, keyspace or min(node.list_keyspaces(), default=""))
             _show_placement_ring(options, placement, unsettled=unsettled)
@@ -268,8 +268,8 @@ def getendpoints(options: Options, words: tuple[str, ...], *, is_hex: bool, is_i
     KEY is text by default. In an application's store, the owners depend on the key's type. They never depend on TABLE.
 
     The owners are printed one per line, with the primary first. If the key's partition is moving or an owner is down,
-    the state of each replica is printed to standard error. In kvstore, the exit status is 1 if the partition is lost,
-    or if the cluster has not been created.
+    the state of each replica is printed to standard error. In a sharded store, the exit status is 1 if the partition is
+    lost, or if the cluster has not been created.
     """  # noqa: DOC501 - This docstring is the --help text.
     if len(words) > 3:
         raise click.UsageError(f"unexpected argument {words[3]!r}", click.get_current_context())
@@ -281,4 +281,4 @@ def getendpoints(options: Options, words: tuple[str, ...], *, is_hex: bool, is_i
         else:
             response = node.fetch_endpoints(keyspace, key)
             _check_key_type(key, is_typed=response.has_typed_keys)
-            _show_kvstore_endpoints(options, response, encode_key(key))
+            _show_sharded_endpoints(options, response, encode_key(key))

@@ -1,4 +1,4 @@
-"""Describes the partitions, quorums and handoffs of a kvstore cluster, for the commands that show them."""
+"""Describes the partitions, quorums and handoffs of a sharded store, for the commands that show them."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def _describe_missing_quorum(view: DescribeRingResponse, partitions: Sequence[Pa
 def list_dependent_partitions(view: DescribeRingResponse, unusable_endpoints: set[str]) -> list[Partition]:
     """Return the partitions that would lose a quorum without the queried node.
 
-    This repeats the rules of kvstore's ``quorum`` module, which nodetool must not import. A test compares the two.
+    This repeats the rules of ``sharding.core.quorum``, which nodetool must not import. A test compares the two.
     """
     local = {member.endpoint for member in view.members if member.host_id == view.host_id}
     factors = {view.replication_factor, *(member.replication_factor for member in view.members)}

@@ -235,7 +235,7 @@ def _wait_alive(
             view = _fetch_status(
                 replace(options, timeout_seconds=min(options.timeout_seconds, remaining_seconds)), keyspace
             )
-            # A script goes on to send requests, or to stop the next node, so a kvstore node must have its rows.
+            # A script goes on to send requests, or to stop the next node, so a sharded node must have its rows.
             count, state = (view.alive_count, "alive") if view.ring is None else (view.serving_count, "serving")
             error_message = f"{count} of {alive_count} nodes are {state}"
             if not view.info.gossip_active:
@@ -262,7 +262,7 @@ def _wait_alive(
     "--wait-alive",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Wait until N nodes are alive, and on kvstore serving. Exit with 1 on timeout.",
+    help="Wait until N nodes are alive, and in a sharded store serving. Exit with 1 on timeout.",
 )
 @click.option(
     "--wait-seconds",

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from gossiper_tools.nodetool.connection import NodeClient
 
 HANDOFF_TIMEOUT_SECONDS_DEFAULT: Final = 24 * 3600.0
-#: The limit of kvstore, of which nodetool imports only the generated stubs.
+#: The limit of the sharded store, of which nodetool imports only the generated stubs.
 REPLICATION_FACTOR_MAX: Final = 32
 #: The time for which a node waits for its peers to confirm its departure.
 _CONFIRMATION_SECONDS: Final = 10.0
@@ -163,7 +163,7 @@ def _follow_factor_change(node: NodeClient, options: Options, factor: int, timeo
 
 
 def _leave(node: NodeClient, handoff_timeout_seconds: float, *, force: bool) -> Any:
-    """Have a node that is not one of kvstore leave, and return its response."""
+    """Have a node without a sharded store leave, and return its response."""
     member, warnings = _check_handover(node)
     for warning in warnings:
         click.echo(f"nodetool: warning: {warning}", err=True)
@@ -194,17 +194,17 @@ def _leave(node: NodeClient, handoff_timeout_seconds: float, *, force: bool) -> 
     "-f",
     "--force",
     is_flag=True,
-    help="In kvstore, leave even if too few nodes remain or they lack room. Under a placement, leave even if the "
-    "handoff fails.",
+    help="In a sharded store, leave even if too few nodes remain or they lack room. Under a placement, leave even if "
+    "the handoff fails.",
 )
-@click.option("--cancel", is_flag=True, help="In kvstore, stop a decommission. The node takes its partitions back.")
+@click.option("--cancel", is_flag=True, help="Stop a decommission in a sharded store, and keep the partitions.")
 @_handoff_timeout_option
 def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout_seconds: float) -> None:
     """Permanently remove this node from the cluster.
 
     The exit status is 4 if some live nodes have not confirmed the departure; they will learn of it through gossip.
 
-    A kvstore node first hands off its partitions. Ctrl-C does not stop that, and running the command again shows its
+    A sharded node first hands off its partitions. Ctrl-C does not stop that, and running the command again shows its
     progress. The node then stops serving clients, and can only be restarted with --rejoin or an empty data directory.
 
     A node with a placement waits until the placement omits it, and hands its rows to their owners. If that fails, it
@@ -252,7 +252,7 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
 def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) -> None:
     """Wait until the node holds only its own partitions.
 
-    A kvstore node drops a partition automatically, as soon as all of its owners have the rows. This command waits for
+    A sharded node drops a partition automatically, as soon as all of its owners have the rows. This command waits for
     that, and shows what the node is waiting for. Under a placement, use 'nodetool repair', which drops stray rows.
     """  # noqa: DOC501 - This docstring is the --help text.
     with connect(options, must_be_unique=True) as node:
@@ -273,7 +273,7 @@ def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) 
 def setreplicationfactor(options: Options, *, factor: int, handoff_timeout_seconds: float) -> None:
     """Change the number of copies of each row.
 
-    Only kvstore has this command. Its cluster keeps serving requests. The change needs at least FACTOR nodes, and
+    Only a sharded store has this command. It keeps serving requests. The change needs at least FACTOR nodes, and
     all members must be up. The command waits until every member has adopted the new factor. Ctrl-C does not stop the
     change, and running the command again shows its progress.
 
@@ -328,7 +328,7 @@ def _wait_until_readable(node: NodeClient) -> None:
 def recreate(options: Options, *, is_confirmed: bool) -> None:
     """Make lost partitions available again.
 
-    A partition of kvstore is lost when all nodes that had a complete copy have been removed, have lost
+    A partition of a sharded store is lost when all nodes that had a complete copy have been removed, have lost
     their stores or were rolled back. This command merges the copies that are left, and waits until they can be read.
     Stale copies drop the rows that a newer copy supersedes.
     Writes and deletions that none of them has are given up. All members must be up.
@@ -417,7 +417,7 @@ def _check_drain(node: NodeClient) -> list[str]:
 def drain(options: Options, *, force: bool) -> None:
     """Stop serving clients and gossiping.
 
-    Use this before an upgrade. To resume service, restart the node's process. A kvstore node is not drained, and the
+    Use this before an upgrade. To resume service, restart the node's process. A sharded node is not drained, and the
     exit status is 1, if a partition would lose its quorum at a replication factor of three or more.
 
     A member with a Replicator first hands its rows over, as in a stop. If a running store does not take them over, the
@@ -457,7 +457,7 @@ def removenode(options: Options, host_id: str, *, force: bool) -> None:
 
     HOST_ID can be abbreviated to any unique prefix. The removal takes effect immediately.
 
-    In kvstore, the other nodes then take over its partitions; follow that with 'nodetool status'. The node's
+    In a sharded store, the other nodes then take over its partitions; follow that with 'nodetool status'. The node's
     store is never accepted again.
 
     In other clusters, no data is streamed. If a placement then names new owners, run 'nodetool repair' to fill them.
@@ -479,7 +479,7 @@ def removenode(options: Options, host_id: str, *, force: bool) -> None:
 def assassinate(options: Options, *, target: tuple[str, int | None], force: bool) -> None:
     """Forcibly remove an endpoint from the cluster.
 
-    This is a last resort. Try removenode first. A kvstore node can only be removed with removenode.
+    This is a last resort. Try removenode first. A sharded node can only be removed with removenode.
     The default port is 7000.
     """
     host, port = target
