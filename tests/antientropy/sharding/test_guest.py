@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from commands import run_nodetool
 from dict_database import DictDatabase
 from replicated_dicts import fail, in_cluster
 
@@ -27,9 +29,13 @@ from antientropy import (
     SharedMap,
     StoreError,
 )
+from antientropy.core.fields import encode_field
+from antientropy.core.hashing import token_of
 from antientropy.sharding.coordinator import Coordinator
 from gossiper import AsyncGossiper, Gossiper, GossipError, LifecycleError
 from gossiper.testing import MemoryCluster, isolated
+from gossiper.web import WebPage
+from gossiper_tools.nodetool import repair
 
 CARTS: dict[Any, Any] = {f"cart{number}": f"items{number}" for number in range(40)} | {7: 8, b"\xffs": b"", "7": ""}
 QUICK_PURGE = {"config": RepairConfig(propagation_delay_seconds=5), "schedule": SchedulerSettings(period_seconds=30)}
@@ -359,12 +365,34 @@ def test_store_restarts_with_its_gossiper_beside_a_map_and_without_a_data_direct
         restored_carts.get(0)
 
 
+@pytest.mark.slow
+async def test_operators_see_the_store_and_its_typed_keys(capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    find_ranges, ranges = repair._find_key_ranges, list[tuple[int, int]]()
+
+    def record_ranges(*arguments: Any) -> list[tuple[int, int]]:
+        ranges.extend(find_ranges(*arguments))
+        return ranges
+
+    monkeypatch.setattr(repair, "_find_key_ranges", record_ranges)
+    member = AsyncGossiper("shop", listen="127.0.0.1:0", interval_seconds=0.05)
+    carts, page = AsyncShardedStore(member, "carts", MemoryRowStore(), replication_factor=1), WebPage(member)
+    async with member:
+        await carts.put(7, "apples")
+        await carts.wait_ready(timeout_seconds=60)
+        result = await run_nodetool(capsys, "-h", member.endpoint, "--output", "json", "getendpoints", "--int", "7")
+        assert json.loads(result.out)["token"] == token_of(encode_field(7))
+        assert (await run_nodetool(capsys, "-h", member.endpoint, "repair", "--key", "7")).status == 0
+        assert {first for first, _ in ranges} == {token_of(encode_field(key)) for key in (7, "7", b"7")}
+        assert dict(member.metrics.snapshot())["kvstore_rows"] == 1
+        assert member.endpoint in str(await asyncio.to_thread(page._read_section, "ring"))
+
+
 @pytest.mark.parametrize("is_first", [True, False])
 def test_gossiper_takes_no_second_repair_service(is_first: bool) -> None:
     for other in (
         lambda member: AsyncShardedStore(member, "other", MemoryRowStore()),
         lambda member: AsyncReplicator(member, "other", list, print),
-        lambda member: RepairService({"other": ApplicationStore(list, print)}, placement=print, gossiper=member),
+        lambda member: RepairService({"other": ApplicationStore(list, print)}, placement=lambda _: [], gossiper=member),
     ):
         steps: list[Any] = [lambda member: AsyncShardedStore(member, "carts", MemoryRowStore()), other]
         member = AsyncGossiper("shop")
