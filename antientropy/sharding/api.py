@@ -36,8 +36,8 @@ class AsyncShardedStore:
     read sees it. Rows move by themselves when members join and leave. The store starts and stops with its gossiper,
     which is not ready until the store has its rows. Use it on the event loop that has started the gossiper.
 
-    Keys and values are ``str``, ``bytes`` or ``int``, and the keys ``"1"`` and ``1`` differ. A key may have 501 bytes,
-    and a value just under 512 KiB.
+    Keys and values are ``str``, ``bytes`` or ``int``, and the keys ``"1"`` and ``1`` differ. A key may have 503 bytes
+    and a value 512 KiB, of which a ``str`` or an ``int`` takes two for its type.
 
     Args:
         gossiper: A gossiper that has not been started, and has no other store, replicator or repair service.

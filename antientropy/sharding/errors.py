@@ -49,6 +49,8 @@ class Reason(StrEnum):
     """A quorum did not respond to the read in time."""
     STORAGE = "storage"
     """The stores of too many replicas failed, for example because their disks are full."""
+    ROW_REJECTED = "row_rejected"
+    """An application's database works, but has refused or changed a key or a value of the request."""
     OVERLOADED = "overloaded"
     """A queue is full. Try again later."""
     TOO_OLD = "too_old"

@@ -24,7 +24,7 @@ from antientropy.limits import KEY_BYTES_MAX
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replicas.indexed import in_thread
 from antientropy.sharding import codec
-from antientropy.sharding.batches import Batcher
+from antientropy.sharding.batches import Batcher, isolate_rejections
 from antientropy.sharding.core.placement import partition_of
 from antientropy.sharding.errors import Reason, RequestError
 from antientropy.sharding.limits import PAGE_ROWS_MAX, RESULT_BYTES_MAX, ROWS_PER_OPERATION_MAX
@@ -76,7 +76,7 @@ class LocalReplica:
         self._executor = executor
         self._metrics = metrics
         metrics.increment("kvstore_commit_failures_total", 0)  # An alert on its increase would miss the first one.
-        self._commits = Batcher(self._commit, size_of=lambda write: write.size_bytes)
+        self._commits = Batcher(isolate_rejections(self._commit), size_of=lambda write: write.size_bytes)
         self._is_closed = False
         self._log_limiter = LogLimiter()
         self._disk_error = ""
@@ -122,7 +122,8 @@ class LocalReplica:
     def _report_failure(self, action: str, error: StoreError) -> RequestError:
         # Clients never see the failure if the other replicas form a quorum.
         self._log_limiter.log(logger, logging.ERROR, action, "%s failed: %s", action, error)
-        return RequestError(f"{action} failed: {error}", Reason.STORAGE)
+        reason = Reason.ROW_REJECTED if isinstance(error, RowRejectedError) else Reason.STORAGE
+        return RequestError(f"{action} failed: {error}", reason)
 
     # --- reads ---
 

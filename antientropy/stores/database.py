@@ -39,9 +39,10 @@ from peerkit.user_directory import open_user_directory
 _COMMIT_KEY: Final = "commit"
 _SCAN_BATCH_ROWS: Final = 1_024
 _CHANGED_MESSAGE: Final = (
-    "scan() does not return the rows that the library has saved: another program has changed them, scan() lags or "
-    "omits some, or they were restored without the system table. Restore both from one backup, or empty both and let "
-    f"the other replicas fill them. To accept the rows as they are, delete {_COMMIT_KEY!r} from the system table"
+    "scan() does not return the rows that the library has saved: another program or a column has changed them, scan() "
+    "lags or omits some, or they were restored without the system table. Restore both from one backup, or empty both "
+    "and let the other replicas fill them. Only if no other replica has the rows, accept them by deleting "
+    f"{_COMMIT_KEY!r} from the system table; a changed row could otherwise overwrite its healthy copies"
 )
 
 

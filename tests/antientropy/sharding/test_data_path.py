@@ -26,7 +26,7 @@ from antientropy.sharding.core.placement import partition_of
 from antientropy.sharding.errors import ClusterError, RequestError
 from antientropy.sharding.service import CLUSTER_SERVICE
 from antientropy.sharding.v1 import cluster_pb2 as pb
-from gossiper import AsyncGossiper
+from gossiper.member.protocol.health import Health
 
 KEY = KEYS[0]
 
@@ -190,9 +190,9 @@ async def test_empty_node_is_not_ready_at_any_moment_before_it_has_its_rows(clus
 @pytest.mark.slow
 @in_cluster
 async def test_normal_start_publishes_one_plain_reason_for_not_serving(cluster: ShardedCluster) -> None:
-    with patch.object(AsyncGossiper, "set_health", autospec=True, side_effect=AsyncGossiper.set_health) as set_health:
+    with patch.object(Health, "set_obstacle", autospec=True, side_effect=Health.set_obstacle) as set_obstacle:
         await cluster.grow_and_fill(5)
-    reasons = [call.kwargs["reason"] for call in set_health.call_args_list if not call.kwargs["serving"]]
+    reasons = [call.args[1] for call in set_obstacle.call_args_list if call.args[1]]
     assert reasons == [reasons[0]] * 5
     assert ":" not in reasons[0]
 

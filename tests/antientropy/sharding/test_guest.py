@@ -326,16 +326,18 @@ def test_temporary_stores_leave_no_file_in_the_state_directory(tmp_path: Path, m
     assert not [path for path in tmp_path.rglob("*") if path.is_file()]
 
 
-def test_rejected_value_fails_only_its_request() -> None:
+@pytest.mark.parametrize("column", [str, str.strip], ids=["converts", "raises"])
+def test_rejected_value_fails_only_its_request(column: Any) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        (shop,) = await start_shops(cluster, 1, replication_factor=1)
-        shop.database.save = lambda rows: DictDatabase.save(shop.database, [(k, v, x.strip()) for k, v, x in rows])
-        with pytest.raises(ShardedStoreError, match="strip"):
-            await shop.carts.put("ada", 5)
+        shops = await start_shops(cluster, 2, replication_factor=2)
+        for database in (shop.database for shop in shops):
+            database.save = lambda rows, save=database.save: save([(k, v, column(x)) for k, v, x in rows])
+        puts = [shops[number % 2].carts.put(f"k{number}", 5 if number == 4 else "x") for number in range(10)]
+        results: list[Any] = await asyncio.gather(*puts, return_exceptions=True)
+        assert [result and result.reason for result in results] == [*[None] * 4, "row_rejected", *[None] * 5]
         await asyncio.sleep(3)
-        assert shop.is_ready()
-        await shop.carts.put("ada", "apples")
+        assert all(shop.is_ready() and len(shop.database.rows) == 9 for shop in shops)
 
 
 def test_store_restarts_with_its_gossiper_beside_a_map_and_without_a_data_directory() -> None:
