@@ -19,6 +19,8 @@ _BYTES: Final = b"\xffb"
 
 def encode_field(field: object) -> bytes:
     """Return the encoding of a key or a value, or raise ``TypeError``, or ``ValueError`` for a lone surrogate."""
+    if type(field) is bytes and field[:1] != b"\xff":
+        return field
     if isinstance(field, str):
         return _STR + field.encode()
     if isinstance(field, (bytes, bytearray, memoryview)):

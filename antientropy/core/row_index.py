@@ -12,7 +12,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice, takewhile
-from operator import itemgetter
+from operator import add, itemgetter
 from typing import Final, Self
 
 import numpy as np
@@ -34,8 +34,8 @@ def build_records(batch: RowBatch) -> list[bytes]:
     """Return the record of each row in ``batch``."""
     columns, headers = np.empty(len(batch), _COLUMNS), batch.headers
     columns["token"], columns["version"], columns["digest"] = headers.tokens, headers.versions, headers.digests
-    columns["size"] = np.add([*map(len, batch.keys)], [*map(len, batch.values)])
-    return list(map(bytes.__add__, columns.view(f"V{HEADER.size}").tolist(), batch.keys))
+    columns["size"] = np.fromiter(map(add, map(len, batch.keys), map(len, batch.values)), np.uint32, len(batch))
+    return list(map(add, columns.view(f"V{HEADER.size}").tolist(), batch.keys))
 
 
 def to_digests(records: Iterable[bytes]) -> RowDigests:
