@@ -215,7 +215,7 @@ class Commands:
         if not force:
             member = self._find_removable_member(host_id, len(replies) + 1, force=False)
             after = self._ring.roster.merge(Roster(removed={host_id: member.last_generation}))
-            advice = "start a new node with --replace instead, or force the removal and let the stores fill up"
+            advice = "start a new node that replaces it instead, or force the removal and let the stores fill up"
             await self._capacity.check_room(after, f"cannot remove {host_id}", advice)
         # During the measurement, the member may have returned, or another one may have been removed.
         member = self._find_removable_member(host_id, len(replies) + 1, force=force)

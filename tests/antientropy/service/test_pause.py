@@ -15,7 +15,7 @@ from replicated_dicts import HOUR, Store, count_scans, in_cluster, number_rows, 
 from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairScheduler, RepairService, SchedulerSettings
 from antientropy.repair.rpc.memory import ServicerHandler
 from antientropy.repair.rpc.transport import CallError
-from antientropy.service.checks import services_by_gossiper
+from antientropy.service.checks import identify_member, services_by_member
 from antientropy.service.pause import PAUSE_FILE_NAME, PAUSE_KEY
 from antientropy.v1 import admin_pb2 as pb
 from gossiper import AsyncGossiper
@@ -25,7 +25,7 @@ PERIOD_SECONDS = 60
 
 
 async def call(target: AsyncGossiper | RepairService, method: str, **fields: Any) -> Any:
-    service = target if isinstance(target, RepairService) else services_by_gossiper[id(target)]
+    service = target if isinstance(target, RepairService) else services_by_member[identify_member(target)]
     request = getattr(pb, f"{method}Request")(**fields)
     return (await ServicerHandler(service.admin).unary(method, request, "operator")).schedule
 
@@ -171,7 +171,7 @@ def test_node_without_active_gossip_rejects_the_command() -> None:
         await store.member.leave()
         with pytest.raises(CallError, match="another node"):
             await pause(store.member)
-        assert not services_by_gossiper[id(store.member)].pause.is_paused
+        assert not services_by_member[identify_member(store.member)].pause.is_paused
 
 
 def test_pause_stops_the_repairs_of_replicators_but_fills_a_new_store() -> None:

@@ -284,7 +284,7 @@ def test_gossiper_takes_either_a_service_or_replicators() -> None:
     first, second = Gossiper("toy"), Gossiper("toy")
     RepairService({}, ALONE, gossiper=first)
     Replicator(second, "kv", list, print)
-    with pytest.raises(ConfigError, match="either"):
+    with pytest.raises(ConfigError, match="one RepairService, or replicators"):
         Replicator(first, "kv", list, print)
-    with pytest.raises(ConfigError, match="either"):
+    with pytest.raises(ConfigError, match="one RepairService, or replicators"):
         RepairService({}, ALONE, gossiper=second)

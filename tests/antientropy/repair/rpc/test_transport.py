@@ -301,8 +301,8 @@ async def test_channel_limits_reconnect_backoff_and_disables_proxy(monkeypatch: 
     """The channel disables the HTTP proxy and caps gRPC's reconnect backoff, which defaults to two minutes."""
     options: dict[str, int] = {}
 
-    def fake_channel(_target: str, _credentials: object, **kwargs: Sequence[tuple[str, int]]) -> None:
-        options.update(kwargs["options"])
+    def fake_channel(_target: str, _credentials: object, given: Sequence[tuple[str, int]]) -> None:
+        options.update(given)
 
     monkeypatch.setattr("grpc.aio.secure_channel", fake_channel)
     transport = GrpcPeerTransport(load_user_tls())
