@@ -1,4 +1,4 @@
-# Every target installs the Python packages that it needs in .venv. PYTHON=python3.14 chooses the interpreter.
+# Every target installs the Python packages that it needs in .venv. PYTHON=python3.15 chooses the interpreter.
 #
 # `make test` needs only Python. `make test-slow` also installs servers and a browser: see scripts/programs.py.
 .DEFAULT_GOAL := help

@@ -1,5 +1,5 @@
 # Build from the repository root: docker build -f deploy/Dockerfile -t gossiper .
-FROM python:3.13-slim
+FROM python:3.15-slim
 RUN --mount=type=bind,target=/source pip install --no-cache-dir "/source[probes]" \
     && useradd --uid 1000 kvstore \
     && install --directory --owner kvstore /data

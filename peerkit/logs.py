@@ -90,7 +90,7 @@ def format_rfc3339(seconds: float) -> str | None:
     """Format a Unix time in UTC, as in ``2026-01-02T03:04:05.678Z``. Return None if it is 0 or out of range."""
     try:
         moment = datetime.fromtimestamp(seconds or math.nan, tz=UTC)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return None
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 

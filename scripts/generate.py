@@ -6,7 +6,6 @@ Usage: ``python -m scripts.generate [--check]``. With ``--check``, the exit stat
 from __future__ import annotations
 
 import argparse
-import re
 import sys
 import tempfile
 from importlib import resources
@@ -131,11 +130,6 @@ METRICS_FOOTER = """
 - The dashboard assumes one cluster. If Prometheus scrapes several, add a filter on `cluster` to its queries."""
 
 ROOT = Path(__file__).resolve().parent.parent
-_VERSION_CHECK = re.compile(
-    r"^from google.protobuf import runtime_version .*?\n"
-    r"|^_runtime_version.ValidateProtobufRuntimeVersion\(.*?^\)\n",
-    re.MULTILINE | re.DOTALL,
-)
 
 
 def generate(target: Path) -> list[Path]:
@@ -159,23 +153,10 @@ def generate(target: Path) -> list[Path]:
     generated_paths = sorted(
         path.relative_to(target) for path in target.rglob("*_pb2*.py*") if path.suffix in {".py", ".pyi"}
     )
-    for path in generated_paths:
-        if path.name.endswith("_pb2.py"):
-            (target / path).write_text(remove_version_check((target / path).read_text()))
     (target / METRICS_PATH).parent.mkdir()
     (target / METRICS_PATH).write_text(render_metrics_page())
     (target / DIAGRAM_PATH).write_text(render_diagram(TRANSITIONS))
     return [*generated_paths, METRICS_PATH, DIAGRAM_PATH]
-
-
-def remove_version_check(code: str) -> str:
-    """Return a generated module without the check that rejects any protobuf older than the generator.
-
-    Python 3.14 needs grpcio-tools 1.75 or later, whose check would require protobuf 6.31. The rest of the module is
-    what older generators write too: a serialized descriptor, and calls that build the classes from it.
-    tests/project/test_wheel.py runs it with the lowest and the newest protobuf that pyproject.toml allows.
-    """
-    return _VERSION_CHECK.sub("", code)
 
 
 def render_metrics_page() -> str:

@@ -1,8 +1,8 @@
 #!/bin/sh
 # Creates .venv and installs the package into it in editable mode. Usage: `sh scripts/setup.sh [GROUP]`.
 # GROUP is `test` or a dependency group of pyproject.toml, and is added to what .venv already has.
-# It requires only Python >= 3.11 with venv. If .venv is already up to date, it installs nothing and uses no network.
-# Set PYTHON to choose the interpreter, as in `make test PYTHON=python3.14`. If .venv has another one, it is rebuilt.
+# It requires only Python >= 3.15 with venv. If .venv is already up to date, it installs nothing and uses no network.
+# Set PYTHON to choose the interpreter, as in `make test PYTHON=python3.15`. If .venv has another one, it is rebuilt.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -22,12 +22,12 @@ find_python() {
     if [ -n "${PYTHON:-}" ]; then
         set -- "$PYTHON"
     else
-        set -- python3 python3.11 python3.12 python3.13 python3.14 python3.15 python
+        set -- python3 python3.15 python
     fi
     for candidate in "$@"; do
         command -v "$candidate" > /dev/null 2>&1 || continue
         version=$("$candidate" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2> /dev/null) || continue
-        if ! "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
+        if ! "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 15))'; then
             found="$found $candidate is $version;"
         elif ! "$candidate" -c 'import ensurepip, venv' 2> /dev/null; then
             found="$found $candidate is $version but has no venv (on Debian or Ubuntu, install python$version-venv);"
@@ -35,13 +35,13 @@ find_python() {
             return 0
         fi
     done
-    echo "setup: Python 3.11 or newer with venv is required; found:${found:- no ${PYTHON:-Python}}" >&2
+    echo "setup: Python 3.15 or newer with venv is required; found:${found:- no ${PYTHON:-Python}}" >&2
     exit 1
 }
 
 # Succeeds if the installation in .venv was completed, and its interpreter works and is the chosen one.
 is_usable() {
-    identify='import sys; print(sys.version)'
+    identify='import sys; print(sys.version); sys.exit(sys.version_info < (3, 15))'
     [ ! -e "$unfinished_marker" ] && actual=$("$python" -c "$identify" 2> /dev/null) || return 1
     [ -z "${PYTHON:-}" ] || [ "$actual" = "$("$PYTHON" -c "$identify" 2> /dev/null)" ]
 }
@@ -73,7 +73,6 @@ if [ "$group" = runtime ]; then
     pip install --editable .
 else
     echo "setup: installing the package, its dependencies and the group '$group' into .venv (first run only)"
-    pip install "pip>=25.1" # The first version that supports --group.
     case $group in
         test) pip install --editable '.[test]' --group lint ;;
         dev) pip install --editable '.[test]' --group dev ;;

@@ -4,7 +4,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 root=$PWD/build/wine
-version=3.12 # The last version with a coarse clock.
+version=$(cat .python-version)
 
 build() {
     if [ "$(id -u)" != 0 ] || ! command -v apt-get > /dev/null || ! command -v micromamba > /dev/null; then

@@ -14,13 +14,9 @@ concurrency:
 
 jobs:
   test:
-    name: Python ${{ matrix.python }}
+    name: All checks on Linux
     runs-on: ubuntu-24.04
     timeout-minutes: 75
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -28,11 +24,11 @@ jobs:
           fetch-depth: 0 # The upgrade test takes the last release from the history.
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       # This runs `make test` and `make test-slow`, which installs everything else and uses the runner's browser. Some
       # slow tests need root, because they act as a second user or create network namespaces.
       - name: Run every check
-        run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=${LD_LIBRARY_PATH:-}" PYTHON=python${{ matrix.python }} .ci/run
+        run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=${LD_LIBRARY_PATH:-}" .ci/run
 
   windows:
     name: Smoke tests on Windows
@@ -44,7 +40,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12" # The last version with a coarse clock.
+          python-version-file: .python-version
       - run: python -m venv env
       - run: env\Scripts\python -m pip install ".[test]"
       - run: env\Scripts\pytest tests/windows

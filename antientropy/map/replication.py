@@ -295,7 +295,7 @@ class MapReplicator:
         self._covered_roots.append(root)
         try:
             await publish_changes(self._gossiper, {self._open_key: f"{self._name},{root},{self.table.weight:x}"})
-        except (NotRunningError, LifecycleError):
+        except NotRunningError, LifecycleError:
             pass  # An operator may have drained the node.
         except PublishError as error:
             self._warn("publish", f"other members cannot repair from this one: {error}")

@@ -49,7 +49,7 @@ def _identify(pid: str) -> str:
     try:
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
         return f"{pid}-{_read_status(pid)[_START_FIELD].decode()}-{boot_id}"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 

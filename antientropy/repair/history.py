@@ -98,7 +98,7 @@ class RepairHistory:
         for line in text.splitlines():
             try:
                 self._load_entry(json.loads(line))
-            except (ValueError, TypeError, KeyError):
+            except ValueError, TypeError, KeyError:
                 corrupt_line_count += 1
         if corrupt_line_count:
             skipped = format_count(corrupt_line_count, "corrupt line")

@@ -84,7 +84,7 @@ def encode_row(row: Any) -> SpoolRow:
     """Return the encoding of an application's row, or raise ``ValueError``."""
     try:
         key, version, value = row
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # The other fields may be confidential, and this error reaches logs and terminals.
         found = f"{len(row)} fields that start with {row[:1]!r:.200}" if isinstance(row, tuple) else type(row).__name__
         raise ValueError(f"invalid row: expected (key, version, value), got {found}") from None
@@ -357,7 +357,7 @@ class StoreAdapter:
         try:
             async with asyncio.timeout(seconds):
                 return await call_in_task(partial(_call, self._functions[name], guard), changes)
-        except (TimeoutError, asyncio.CancelledError):
+        except TimeoutError, asyncio.CancelledError:
             raise StoreError(f"{name}() has not returned in time") from None
 
     async def stop(self, grace_seconds: float) -> None:

@@ -121,7 +121,7 @@ class Identity:
             if not isinstance(response, pb.FetchRosterResponse):
                 raise TypeError(f"expected a FetchRosterResponse from the transport, got {type(response).__name__}")
             roster = codec.decode_roster(response.roster)
-        except (CallError, PeerMessageError):
+        except CallError, PeerMessageError:
             return None
         if response.host_id not in roster.members:
             return None

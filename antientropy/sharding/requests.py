@@ -53,7 +53,7 @@ class Requests:
         except RequestError as error:
             reason = error.reason.value
             raise
-        except (asyncio.CancelledError, GeneratorExit):  # A client with a short deadline sees an outage only like this.
+        except asyncio.CancelledError, GeneratorExit:  # A client with a short deadline sees an outage only like this.
             reason = "cancelled"
             raise
         finally:

@@ -5,7 +5,7 @@ import warnings
 
 from antientropy.v1 import admin_pb2 as antientropy_dot_v1_dot_admin__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class RepairAdminServiceStub(object):
+class RepairAdminServiceStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -91,7 +91,7 @@ class RepairAdminServiceStub(object):
                 _registered_method=True)
 
 
-class RepairAdminServiceServicer(object):
+class RepairAdminServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def DescribeReplica(self, request, context):
@@ -238,7 +238,7 @@ def add_RepairAdminServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class RepairAdminService(object):
+class RepairAdminService:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod
@@ -539,7 +539,7 @@ class RepairAdminService(object):
             _registered_method=True)
 
 
-class MapAdminServiceStub(object):
+class MapAdminServiceStub:
     """Reads and writes the shared maps of one member. For each of them, the member publishes a gossip state whose key starts
     with "OPEN_MAP_", and whose first comma-separated field is the name.
 
@@ -570,7 +570,7 @@ class MapAdminServiceStub(object):
                 _registered_method=True)
 
 
-class MapAdminServiceServicer(object):
+class MapAdminServiceServicer:
     """Reads and writes the shared maps of one member. For each of them, the member publishes a gossip state whose key starts
     with "OPEN_MAP_", and whose first comma-separated field is the name.
 
@@ -625,7 +625,7 @@ def add_MapAdminServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class MapAdminService(object):
+class MapAdminService:
     """Reads and writes the shared maps of one member. For each of them, the member publishes a gossip state whose key starts
     with "OPEN_MAP_", and whose first comma-separated field is the name.
 

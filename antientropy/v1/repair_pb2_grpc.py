@@ -5,7 +5,7 @@ import warnings
 
 from antientropy.v1 import repair_pb2 as antientropy_dot_v1_dot_repair__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class RepairPeerServiceStub(object):
+class RepairPeerServiceStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -111,7 +111,7 @@ class RepairPeerServiceStub(object):
                 _registered_method=True)
 
 
-class RepairPeerServiceServicer(object):
+class RepairPeerServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Scan(self, request, context):
@@ -309,7 +309,7 @@ def add_RepairPeerServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class RepairPeerService(object):
+class RepairPeerService:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -117,7 +117,7 @@ def _describe_commit() -> str:
     command = ["git", "describe", "--always", "--dirty", "--abbrev=10"]
     try:
         return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
 
 

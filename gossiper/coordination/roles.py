@@ -52,7 +52,7 @@ def parse_rows(value: str | None, width: int, count_max: int = ROLES_PER_MEMBER_
     """Return the ``width`` integers of each role. Malformed entries are ignored, as are more than ``count_max``."""
     try:
         content = json.loads(value) if value else {}
-    except (RecursionError, ValueError):
+    except RecursionError, ValueError:
         return {}
     if not isinstance(content, dict) or len(content) > count_max:
         return {}

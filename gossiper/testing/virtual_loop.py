@@ -298,7 +298,7 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
         asyncio.events._set_running_loop(None)  # noqa: SLF001 - a worker thread has no running loop
         try:
             set_outcome = partial(future.set_result, func(*args))
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             raise
         except StopIteration as error:
             set_outcome = partial(future.set_exception, RuntimeError(f"an executor job raised {error!r}"))

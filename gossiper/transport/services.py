@@ -55,7 +55,7 @@ class ApplicationServer:
             )
             try:
                 response: bytes | None = await _run_in_loop(self._loop, _handle_call(method, request, relayed_context))
-            except (SystemExit, KeyboardInterrupt):  # It ends the application's loop, and must not end this one too.
+            except SystemExit, KeyboardInterrupt:  # It ends the application's loop, and must not end this one too.
                 raise asyncio.CancelledError from None
             finally:
                 relayed_context.is_finished = True

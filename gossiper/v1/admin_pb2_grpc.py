@@ -5,7 +5,7 @@ import warnings
 
 from gossiper.v1 import admin_pb2 as gossiper_dot_v1_dot_admin__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class GossipAdminServiceStub(object):
+class GossipAdminServiceStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -91,7 +91,7 @@ class GossipAdminServiceStub(object):
                 _registered_method=True)
 
 
-class GossipAdminServiceServicer(object):
+class GossipAdminServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetClusterView(self, request, context):
@@ -240,7 +240,7 @@ def add_GossipAdminServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class GossipAdminService(object):
+class GossipAdminService:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

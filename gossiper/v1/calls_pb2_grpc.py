@@ -5,7 +5,7 @@ import warnings
 
 from gossiper.v1 import calls_pb2 as gossiper_dot_v1_dot_calls__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class CallServiceStub(object):
+class CallServiceStub:
     """This is a service of its own, because admission control keeps a share of the port's capacity from each service.
     """
 
@@ -42,7 +42,7 @@ class CallServiceStub(object):
                 _registered_method=True)
 
 
-class CallServiceServicer(object):
+class CallServiceServicer:
     """This is a service of its own, because admission control keeps a share of the port's capacity from each service.
     """
 
@@ -69,7 +69,7 @@ def add_CallServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class CallService(object):
+class CallService:
     """This is a service of its own, because admission control keeps a share of the port's capacity from each service.
     """
 

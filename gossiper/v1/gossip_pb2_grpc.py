@@ -5,7 +5,7 @@ import warnings
 
 from gossiper.v1 import gossip_pb2 as gossiper_dot_v1_dot_gossip__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class GossipServiceStub(object):
+class GossipServiceStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -91,7 +91,7 @@ class GossipServiceStub(object):
                 _registered_method=True)
 
 
-class GossipServiceServicer(object):
+class GossipServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Exchange(self, request, context):
@@ -239,7 +239,7 @@ def add_GossipServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class GossipService(object):
+class GossipService:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

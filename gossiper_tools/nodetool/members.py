@@ -86,7 +86,7 @@ class Member:
         """The LOAD state in bytes, or None if it is missing or invalid."""
         try:
             load = float(self.values["LOAD"])
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None
         return load if 0 <= load < float("inf") else None
 

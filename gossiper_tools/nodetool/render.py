@@ -164,6 +164,6 @@ def address_sort_key(endpoint: str) -> tuple[int, bytes, str, int]:
     for rank, family in enumerate((socket.AF_INET, socket.AF_INET6)):
         try:
             return rank, socket.inet_pton(family, host), "", port_number
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
     return 2, b"", host, port_number

@@ -7,11 +7,11 @@ application have only gRPC's limit, because their needs are unknown.
 
 from __future__ import annotations
 
-from collections.abc import Sized
 from functools import cache
 from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
 
 _MIB: Final = 1024 * 1024
 #: The starts of the full names of this project's methods.
@@ -67,13 +67,10 @@ class _Field(NamedTuple):
 
 @cache
 def _find_fields_with_lists(message_type: Any) -> list[_Field]:
-    # This inspects an empty message, because the descriptors of protobuf 4 and 7 mark a list in different ways.
-    empty, fields = message_type(), []
-    for name in empty.DESCRIPTOR.fields_by_name:
-        value = getattr(empty, name)
-        is_list = isinstance(value, Sized) and not isinstance(value, str | bytes)
-        part = value.add() if hasattr(value, "add") else value
-        has_nested_lists = isinstance(part, Message) and bool(_find_fields_with_lists(cast("Any", type(part))))
-        if is_list or has_nested_lists:
-            fields.append(_Field(name, is_list, has_nested_lists))
+    fields = []
+    for field in message_type.DESCRIPTOR.fields:
+        part = field.message_type
+        has_nested_lists = part is not None and bool(_find_fields_with_lists(cast("Any", GetMessageClass(part))))
+        if field.is_repeated or has_nested_lists:
+            fields.append(_Field(field.name, field.is_repeated, has_nested_lists))
     return fields

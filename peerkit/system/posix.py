@@ -157,7 +157,7 @@ def is_port_closed(host: str, port: int) -> bool:
         with socket.socket(family) as connection:
             connection.setblocking(False)
             errors = (connection.connect_ex((host, port)), connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
-    except (ValueError, OSError):  # For example, the host is a name.
+    except ValueError, OSError:  # For example, the host is a name.
         return False
     return errno.ECONNREFUSED in errors
 

@@ -46,7 +46,7 @@ _CONNECT_SECONDS: Final = 0.005
 
 publish_file: Final = os.rename  # Here, it never replaces a file.
 sync_file: Final = os.fsync
-read_uptime: Final = time.perf_counter  # Before Python 3.13, time.monotonic() advances only every 15.6 ms.
+read_uptime: Final = time.monotonic
 
 
 def _skip(*_args: object, **_options: object) -> None:

@@ -191,7 +191,7 @@ def _read_identity(path: Path) -> Identity | None:
         return None
     try:
         return read_identity(x509.load_pem_x509_certificate(path.read_bytes()).public_bytes(serialization.Encoding.DER))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise TlsError(f"{path} is not a readable certificate; delete it, or choose another directory") from None
 
 

@@ -67,7 +67,7 @@ def _find_issuer(certificate: x509.Certificate, candidates: Sequence[x509.Certif
     for candidate in sorted(candidates, key=lambda other: other.not_valid_after_utc, reverse=True):
         try:
             certificate.verify_directly_issued_by(candidate)
-        except (ValueError, TypeError, InvalidSignature):
+        except ValueError, TypeError, InvalidSignature:
             continue
         if is_authority(candidate):  # Otherwise any holder could issue itself another role.
             return candidate

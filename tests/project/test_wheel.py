@@ -1,8 +1,7 @@
 """Tests the release files, and the wheel with both the lowest and the newest dependencies that it allows.
 
 The wheel is built from the source distribution, installed into clean environments and used from an empty directory, so
-that nothing can be imported from the checkout. On Python 3.11, the lowest versions are exactly the floors in
-pyproject.toml. Later Pythons have no wheels for some of those, and get the lowest versions that have one.
+that nothing can be imported from the checkout. The lowest versions are exactly the floors in pyproject.toml.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from uv import find_uv_bin
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 PACKAGES = ("gossiper", "antientropy", "gossiper_tools", "peerkit")
-#: OpenTelemetry needs a newer protobuf than our floor, so the extra "tracing" has an environment of its own.
+#: The extra "tracing" has an environment of its own.
 EXTRAS = tuple(name for name in PROJECT["optional-dependencies"] if name not in {"test", "tracing"})
 
 pytestmark = pytest.mark.slow
@@ -211,10 +210,7 @@ def test_pinned_tools_are_compatible_with_every_extra() -> None:
 
 
 def test_every_floor_can_be_installed(lowest: Installation) -> None:
-    requirements = list_requirements(EXTRAS)
-    if sys.version_info >= (3, 12):
-        requirements = [item for item in requirements if item.name in {"click", "dnspython", "prometheus-client"}]
-    assert list_versions_above_floor(lowest, requirements) == []
+    assert list_versions_above_floor(lowest, list_requirements(EXTRAS)) == []
 
 
 #: Imports every module, except those that need pytest.

@@ -82,7 +82,7 @@ class Process:
         caller_task = asyncio.current_task()
         try:
             return await task
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             if self.alive or (caller_task is not None and caller_task.cancelling()):
                 raise
             raise KilledError(self.name) from None

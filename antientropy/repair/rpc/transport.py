@@ -20,10 +20,9 @@ from typing import Any, Final, Protocol, cast, runtime_checkable
 
 import grpc
 import grpc.aio
-from google.protobuf import symbol_database
 from google.protobuf.descriptor import ServiceDescriptor
-from google.protobuf.descriptor_pb2 import ServiceDescriptorProto
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
 
 from antientropy.errors import AntiEntropyError
 from antientropy.v1 import admin_pb2, repair_pb2
@@ -66,13 +65,11 @@ class Service:
     @classmethod
     def from_descriptor(cls, descriptor: ServiceDescriptor) -> Service:
         """Return the service that a ``.proto`` file defines."""
-        methods, get_class = {}, symbol_database.Default().GetSymbol
-        # In protobuf 4.21, a descriptor shows neither the streams of a method nor the classes of its messages.
-        descriptor.CopyToProto(definition := ServiceDescriptorProto())
-        for method in definition.method:
+        methods = {}
+        for method in descriptor.methods:
             kind = MethodKind.RESPONSE_STREAM if method.server_streaming else MethodKind.UNARY
             kind = MethodKind.REQUEST_STREAM if method.client_streaming else kind
-            methods[method.name] = Method(kind, get_class(method.input_type[1:]), get_class(method.output_type[1:]))
+            methods[method.name] = Method(kind, GetMessageClass(method.input_type), GetMessageClass(method.output_type))
         return cls(descriptor.full_name, methods)
 
     def get_path(self, method: str) -> str:
@@ -110,7 +107,7 @@ class PeerConnection(Protocol):
 
     def response_stream(
         self, method: str, request: Message, timeout_seconds: float, message_timeout_seconds: float
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         """Send one request and return a generator of responses. Closing the generator cancels the call.
 
         ``timeout_seconds`` limits the whole call, and ``message_timeout_seconds`` limits the wait for each message.
@@ -161,7 +158,7 @@ class UnaryHandler(Protocol):
 class PeerHandler(UnaryHandler, Protocol):
     """The server side of a service that also has streams."""
 
-    def response_stream(self, method: str, request: Message, caller: str) -> AsyncGenerator[Message, None]:
+    def response_stream(self, method: str, request: Message, caller: str) -> AsyncGenerator[Message]:
         """Handle one request and return a generator of responses, which is closed if the client cancels."""
         ...
 
@@ -265,7 +262,7 @@ class GrpcConnection:
 
     async def response_stream(
         self, method: str, request: Message, timeout_seconds: float, message_timeout_seconds: float
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         """Send one request and yield the responses."""
 
         async def start(channel: grpc.aio.Channel, seconds: float) -> tuple[Any, Any]:

@@ -5,7 +5,7 @@ import warnings
 
 from antientropy.sharding.v1 import admin_pb2 as antientropy_dot_sharding_dot_v1_dot_admin__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class RingAdminServiceStub(object):
+class RingAdminServiceStub:
     """Dead members are removed with gossiper.v1.GossipAdminService.Remove.
     """
 
@@ -72,7 +72,7 @@ class RingAdminServiceStub(object):
                 _registered_method=True)
 
 
-class RingAdminServiceServicer(object):
+class RingAdminServiceServicer:
     """Dead members are removed with gossiper.v1.GossipAdminService.Remove.
     """
 
@@ -173,7 +173,7 @@ def add_RingAdminServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class RingAdminService(object):
+class RingAdminService:
     """Dead members are removed with gossiper.v1.GossipAdminService.Remove.
     """
 

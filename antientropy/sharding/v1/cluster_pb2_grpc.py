@@ -5,7 +5,7 @@ import warnings
 
 from antientropy.sharding.v1 import cluster_pb2 as antientropy_dot_sharding_dot_v1_dot_cluster__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ClusterServiceStub(object):
+class ClusterServiceStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -61,7 +61,7 @@ class ClusterServiceStub(object):
                 _registered_method=True)
 
 
-class ClusterServiceServicer(object):
+class ClusterServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def ExchangeRoster(self, request, context):
@@ -135,7 +135,7 @@ def add_ClusterServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ClusterService(object):
+class ClusterService:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -1,6 +1,6 @@
 module gossiper/benchmarks/peers/memberlist
 
-go 1.24
+go 1.27
 
 require (
 	github.com/hashicorp/go-msgpack/v2 v2.1.5

@@ -274,7 +274,7 @@ def _decode_result(endpoint: str, data: bytes) -> Any:
         response = CallResponse.FromString(data)
         if response.outcome == CallResponse.OUTCOME_RETURNED:
             return decode_value(response.result)
-    except (DecodeError, ValueError):
+    except DecodeError, ValueError:
         response = CallResponse()
     message = f"{endpoint} {response.detail}"
     match response.outcome:

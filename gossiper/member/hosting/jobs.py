@@ -337,7 +337,7 @@ def _check_function(argument: str, function: Callable[[Any], Any], *, is_async: 
         raise TypeError(f"{argument} must be a coroutine function; wrap blocking code with asyncio.to_thread")
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):  # Some built-in functions have no signature, nor has AsyncMock in Python 3.11.2.
+    except TypeError, ValueError:  # Some built-in functions have no signature.
         return
     try:
         signature.bind(None)
@@ -395,7 +395,7 @@ def _load_timezone(timezone: str | tzinfo | None) -> tzinfo:
     name = check_text("timezone", timezone)
     try:
         return zoneinfo.ZoneInfo(name)
-    except (zoneinfo.ZoneInfoNotFoundError, OSError, ValueError):
+    except zoneinfo.ZoneInfoNotFoundError, OSError, ValueError:
         raise ValueError(
             f"timezone must be a name such as 'Europe/Paris', got {name!r}; if the system has no time zone database, "
             "install the package tzdata"

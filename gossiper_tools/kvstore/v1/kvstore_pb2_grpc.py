@@ -5,7 +5,7 @@ import warnings
 
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class KeyValueServiceStub(object):
+class KeyValueServiceStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -56,7 +56,7 @@ class KeyValueServiceStub(object):
                 _registered_method=True)
 
 
-class KeyValueServiceServicer(object):
+class KeyValueServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Write(self, request, context):
@@ -119,7 +119,7 @@ def add_KeyValueServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class KeyValueService(object):
+class KeyValueService:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod
