@@ -96,6 +96,7 @@ async def test_interrupted_restore_continues_only_on_request(
     (target,) = await nodes.start_cluster("target")
     assert await run(target, "backup", backup) == 1, "a mistaken command must not replace the backup"
     monkeypatch.setattr(KeyValueClient, "write", write_and_fail)
+    monkeypatch.setattr("gossiper_tools.kvstore.load.KEYS_PER_REQUEST_MAX", 500)
     for _ in range(2):
         assert await run(target, "restore", backup) == 1
         assert "--resume" in capsys.readouterr().err

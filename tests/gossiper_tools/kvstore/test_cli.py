@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import gzip
 import json
+import os
 import re
 import socket
 import subprocess
 import sys
 import tempfile
+import threading
+import time
 import unicodedata
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -20,11 +23,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kv_nodes import fails_with
 
+from antientropy import token_of
 from gossiper_tools.kvstore.cli import main
 from gossiper_tools.kvstore.client import KeyValue, Mutation
 from gossiper_tools.kvstore.devcluster import demo
+from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.kvstore.errors import InputError, KvStoreError
-from gossiper_tools.kvstore.jsonl import format_row, load_file, row_to_json
+from gossiper_tools.kvstore.jsonl import format_row, row_to_json
+from gossiper_tools.kvstore.load import load_file
 from peerkit.files import FileLock
 
 
@@ -202,11 +208,88 @@ def test_load_batches_are_limited_by_size(tmp_path: Path) -> None:
     assert [len(batch) for batch in load(path).batches] == [5, 5, 2]
 
 
-def test_failed_load_reports_the_number_of_rows_written(tmp_path: Path) -> None:
+def test_failed_load_reports_the_number_of_rows_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossiper_tools.kvstore.load._WINDOW_ROWS", 500)
     path = tmp_path / "rows.jsonl"
     path.write_text("".join(f'{{"key": "k{n}", "value": ""}}\n' for n in range(1_100)))
     with fails_with("not_enough_replicas", match="1,000"):
         load(path, RecordingClient(fail_after=2))
+
+
+def format_lines(count: int, key_count: int) -> list[str]:
+    return [f'{{"key": "k{number % key_count}", "value": "{number}"}}\n' for number in range(count)]
+
+
+def test_load_writes_in_token_order_and_the_last_line_of_a_key_wins(tmp_path: Path) -> None:
+    (path := tmp_path / "rows.jsonl").write_text("".join(format_lines(3_500, 7)))
+    recorder = load(path)
+    tokens = [token_of(row.key) for batch in recorder.batches for row in batch]
+    assert tokens == sorted(tokens)
+    assert recorder.rows == {b"k%d" % (number % 7): b"%d" % number for number in range(3_500)}
+
+
+@pytest.mark.parametrize("fail_after", range(5))
+def test_failed_load_can_continue_from_the_line_that_it_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fail_after: int
+) -> None:
+    monkeypatch.setattr("gossiper_tools.kvstore.load._WINDOW_ROWS", 1_500)
+    lines = ["\n", "\n", *format_lines(3_400, 2_500)]
+    (path := tmp_path / "rows.jsonl").write_text("".join(lines))
+    expected_rows, recorder = load(path).rows, RecordingClient(fail_after)
+    next_line = [1, 1_503, 3_003][fail_after // 2]
+    with fails_with("not_enough_replicas", match=f"line {next_line} "):
+        load(path, recorder)
+    path.write_text("".join(lines[next_line - 1 :]))
+    assert recorder.rows | load(path).rows == expected_rows
+
+
+@pytest.mark.parametrize(("limit", "size"), [("_WINDOW_ROWS", 2), ("_WINDOW_BYTES", 5)])
+def test_load_windows_are_limited_by_rows_and_by_size(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, size: int
+) -> None:
+    monkeypatch.setattr(f"gossiper_tools.kvstore.load.{limit}", size)
+    (path := tmp_path / "rows.jsonl").write_text("".join(format_lines(5, 5)))
+    assert [len(batch) for batch in load(path).batches] == [2, 2, 1]
+
+
+def test_pipe_that_never_pauses_does_not_hold_rows_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    def send_until_a_row_is_written() -> None:
+        with os.fdopen(write_end, "wb", buffering=0) as pipe:
+            for line in format_lines(2_000, 2_000):
+                sent_lines.append(pipe.write(line.encode()))
+                if recorder.batches:
+                    return
+                time.sleep(0.005)
+
+    monkeypatch.setattr("gossiper_tools.kvstore.load._HOLD_SECONDS_MAX", 0.1)
+    (read_end, write_end), recorder, sent_lines = os.pipe(), RecordingClient(), list[int]()
+    sender = threading.Thread(target=send_until_a_row_is_written)
+    with os.fdopen(read_end) as stdin:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        sender.start()
+        load(Path("-"), recorder)
+    sender.join()
+    assert len(recorder.rows) == len(sent_lines) < 2_000
+
+
+@pytest.mark.slow
+def test_failed_load_exits_while_its_pipe_is_still_open() -> None:
+    with reserve_port() as port:
+        command = [sys.executable, "-m", "gossiper_tools.kvstore", "load", "-", "--node", f"127.0.0.1:{port}"]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+            assert process.stdin is not None
+            assert process.stderr is not None
+            process.stdin.write(b'{"key": "a", "value": "b"}\n')
+            process.stdin.flush()
+            assert process.wait(30) == 5
+            [message] = process.stderr.read().splitlines()
+    assert b"line 1 " in message
+
+
+@pytest.mark.slow
+def test_load_and_restore_do_not_import_numpy() -> None:
+    code = "import sys, gossiper_tools.kvstore.backup, gossiper_tools.kvstore.load; sys.exit('numpy' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], timeout=30, check=True)
 
 
 @given(st.dictionaries(st.binary(min_size=1, max_size=40), st.none() | st.binary(max_size=40)))

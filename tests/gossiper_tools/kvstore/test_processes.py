@@ -281,7 +281,7 @@ def test_interrupted_load_keeps_the_rows_already_written(shared_node: NodeProces
         assert process.stderr is not None
         process.stdin.write(b"".join(b'{"key": "interrupted %d", "value": ""}\n' % n for n in range(501)))
         process.stdin.flush()
-        eventually(lambda: shared_node.describe().row_count == initial_row_count + 500)
+        eventually(lambda: shared_node.describe().row_count == initial_row_count + 501)
         process.send_signal(signal.SIGINT)
         assert process.wait(30) == 130
         assert process.stderr.read().decode() == "kvstore: interrupted\n"
