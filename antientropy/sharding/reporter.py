@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
@@ -115,11 +116,14 @@ class Reporter:
             self._health_reason = reason
 
     def _set_gauges(self, status: HandoffStatus) -> None:
-        views, live_members = self._ring.roster.views, self._ring.find_live_members()
+        # Many partitions share a view. In a small cluster, all of them do.
+        views, live_members = Counter(self._ring.roster.views).items(), self._ring.find_live_members()
         gauges = {
-            "kvstore_partitions_unavailable": sum(not view.is_available(live_members) for view in views),
+            "kvstore_partitions_unavailable": sum(
+                count for view, count in views if not view.is_available(live_members)
+            ),
             "kvstore_partitions_underreplicated": sum(
-                len(view.complete & live_members) < view.factor for view in views
+                count for view, count in views if len(view.complete & live_members) < view.factor
             ),
             "kvstore_partitions_owned": status.owned,
             "kvstore_partitions_incoming": status.incoming,

@@ -645,3 +645,15 @@ async def test_restarted_node_counts_every_member_among_those_that_may_have_lagg
     await cluster.kill(1)
     await cluster.start(1)
     await cluster.wait_until(lambda: len(cluster[1]._exchange.lagged_at) == 2)
+
+
+@pytest.mark.slow
+@in_cluster
+async def test_gauges_count_partitions_and_not_their_views(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(4)
+    lost_counts = [len({cluster.host_id(3), cluster.host_id(4)} & set(owners)) for owners in cluster[1].roster.owners]
+    await cluster.kill(3, 4)
+    await asyncio.sleep(60)
+    metrics = cluster[1].gossiper.metrics
+    assert metrics.value("kvstore_partitions_unavailable", keyspace="default") == lost_counts.count(2)
+    assert metrics.value("kvstore_partitions_underreplicated", keyspace="default") == PARTITIONS
