@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -177,3 +178,9 @@ def test_arbitrary_values_produce_an_instance_or_a_settings_error(values: dict[s
         assert isinstance(sample, Sample)
     assert problems
     assert all(problem.startswith("s: ") and "\n" not in problem for problem in problems)
+
+
+def test_annotations_are_resolved_only_once() -> None:
+    expected = build(Sample, {"name": "a"}, source="s")
+    with patch("typing.get_type_hints", side_effect=AssertionError):
+        assert build(Sample, {"name": "a"}, source="s") == expected

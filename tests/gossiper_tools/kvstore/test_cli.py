@@ -119,7 +119,7 @@ def test_help_is_shown_without_a_command(run: Run) -> None:
 def test_help_imports_no_heavy_modules() -> None:
     code = (
         "import sys\nfrom gossiper_tools.kvstore.cli import main\nmain(['--help'])\n"
-        "print(sorted({'grpc', 'numpy', 'lmdb', 'rich', 'asyncio'} & set(sys.modules)), file=sys.stderr)"
+        "print(sorted({'grpc', 'numpy', 'lmdb', 'rich', 'asyncio', 'difflib'} & set(sys.modules)), file=sys.stderr)"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True)
     assert "Commands:" in result.stdout
