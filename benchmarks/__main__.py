@@ -38,6 +38,7 @@ SIMULATED: Final = (
 #: The benchmarks that depend on real time. They run one after the other.
 TIMED: Final = (
     "exchange",
+    "steady_cpu",
     "large_table",
     "algorithms",
     "repair",

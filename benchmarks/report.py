@@ -17,7 +17,7 @@ from typing import Final
 import numpy as np
 
 from benchmarks.peers import CASSANDRA
-from benchmarks.support.common import RESULTS, ROOT, Json, format_bytes, format_environment
+from benchmarks.support.common import FLOOR, RESULTS, ROOT, Json, format_bytes, format_environment
 from benchmarks.support.digest_tables import format_all_tables, format_summary
 from benchmarks.support.engines import MONITORS
 from benchmarks.support.plots import (
@@ -81,7 +81,7 @@ class Comparison:
     """The anchor of the section that describes the benchmark."""
     format_figure: Callable[[float], str]
     figures: dict[str, float]
-    """The figures by the name of the library."""
+    """The figures by the name of the library. That of ``FLOOR``, if any, is not a peer's."""
     is_in_readme: bool = False
 
     @property
@@ -93,7 +93,8 @@ class Comparison:
     @property
     def best_peer(self) -> str:
         """The name of the other library with the lowest figure."""
-        return min((name for name in self.figures if not name.startswith(OWN_NAMES)), key=self.figures.__getitem__)
+        peers = (name for name in self.figures if not name.startswith((*OWN_NAMES, FLOOR)))
+        return min(peers, key=self.figures.__getitem__)
 
 
 def _compare_gossip(results: Json) -> list[Comparison]:
@@ -103,7 +104,19 @@ def _compare_gossip(results: Json) -> list[Comparison]:
         return {case["peer"]: case["gzip_bytes" if case["peer"].startswith(OWN_NAMES) else "bytes"] for case in cases}
 
     exchanges = _select(results["exchange"]["cases"], difference=Difference.ALL_VALUES, endpoints=1000)
+    (floor_us,) = (case["floor_cpu_us"] for case in _select(exchanges, peer=MONITORS))
+    steady = results["steady_cpu"]
     return [
+        *(
+            Comparison(
+                f"CPU time of gossip per member and second among {steady['members']:,}, {title} (modelled)",
+                "steady-cpu-time",
+                "{:.2g} ms".format,
+                figures,
+                is_in_readme=True,
+            )
+            for title, figures in steady["cases"].items()
+        ),
         Comparison(
             "Gossip per member and second, if 1,000 members each change a value every 10 s (IPv4, modelled)",
             "digests",
@@ -121,8 +134,7 @@ def _compare_gossip(results: Json) -> list[Comparison]:
             "CPU time of one exchange in which all 1,000 members differ",
             "one-exchange",
             "{:.0f} ms".format,
-            {case["peer"]: case["cpu_us"] / 1000 for case in exchanges},
-            is_in_readme=True,
+            {case["peer"]: case["cpu_us"] / 1000 for case in exchanges} | {FLOOR: floor_us / 1000},
         ),
     ]
 
@@ -130,14 +142,14 @@ def _compare_gossip(results: Json) -> list[Comparison]:
 def _compare_members(results: Json) -> list[Comparison]:
     count, members = results["processes"]["nodes"], results["processes"]["members"]
 
-    def compare(title: str, format_figure: Callable[[float], str], key: str) -> Comparison:
-        figures = {member["title"]: float(np.median(member[key])) for member in members}
+    def compare(title: str, format_figure: Callable[[float], str], key: str, **floor: float) -> Comparison:
+        figures = {member["title"]: float(np.median(member[key])) for member in members} | floor
         return Comparison(title, "real-processes", format_figure, figures)
 
     return [
         compare("Idle traffic per member and second", format_bytes, "idle_ip_bytes_per_second"),
         compare("Idle CPU use of a member", "{:.2g}%".format, "idle_cpu_percent"),
-        compare("Memory of a member", "{:.0f} MB".format, "memory_mb"),
+        compare("Memory of a member", "{:.0f} MB".format, "memory_mb", floor=results["footprint"]["server_mb"]),
         compare(f"Time to start {count} members on one machine", "{:.1f} s".format, "start_seconds"),
         compare(f"Time until all of {count} members detect a killed process", "{:.1f} s".format, "kill_seconds"),
         compare(f"Time until all of {count} members detect a stopped host", "{:.1f} s".format, "stopped_host_seconds"),
@@ -163,6 +175,7 @@ def _compare_replicas(results: Json) -> list[Comparison]:
         repairs = {name: results["beside_cassandra"][system]["default"] for name, system in systems.items()}
         return {name: _select(cases, writes=writes)[0][key] for name, cases in repairs.items()}
 
+    (floor,) = _select(results["beside_cassandra"][FLOOR], writes=20_000)
     return [
         Comparison(
             f"Traffic to find 1,000 differing rows of {results['peers']['rows']:,}",
@@ -181,7 +194,7 @@ def _compare_replicas(results: Json) -> list[Comparison]:
             "CPU time of that repair if 20,000 rows were missed",
             "beside-a-running-cassandra",
             "{:.2f} s".format,
-            collect_repairs(20_000, "cpu_seconds"),
+            collect_repairs(20_000, "cpu_seconds") | {FLOOR: floor["cpu_seconds"]},
             is_in_readme=True,
         ),
         Comparison(
@@ -216,12 +229,13 @@ def format_verdict(ours: float, theirs: float) -> str:
 
 def build_overview(results: Json) -> str:
     """Return the table that opens ``docs/measured.md``."""
-    lines = ["| Lower is better | gossiper | Best peer | Result |", "| --- | ---: | --- | --- |"]
+    lines = ["| Lower is better | gossiper | Best peer | Result | Floor |", "| --- | ---: | --- | --- | ---: |"]
     for row in collect_comparisons(results):
         ours, theirs = row.own_figure, row.figures[row.best_peer]
         peer = f"{row.format_figure(theirs)} ({row.best_peer})"
         cells = f"[{row.title}](#{row.anchor})", row.format_figure(ours), peer, format_verdict(ours, theirs)
-        lines.append(f"| {' | '.join(cells)} |")
+        floor = row.format_figure(row.figures[FLOOR]) if FLOOR in row.figures else "-"
+        lines.append(f"| {' | '.join(cells)} | {floor} |")
     return "\n".join(lines)
 
 
@@ -235,7 +249,7 @@ def _format_readme_row(row: Comparison) -> str:
 def build_summary(results: Json) -> str:
     """Return the table of the README."""
     rows = [_format_readme_row(row) for row in collect_comparisons(results) if row.is_in_readme]
-    commits = sorted({results[name]["environment"]["commit"] for name in ("digests", "exchange", "beside_cassandra")})
+    commits = sorted({results[name]["environment"]["commit"] for name in ("digests", "steady_cpu", "beside_cassandra")})
     source = f"Each row was measured side by side, at commit {' or '.join(commits)}."
     return "\n".join([f"| | gossiper | {CASSANDRA.title} |", "| --- | ---: | ---: |", *rows, "", source])
 

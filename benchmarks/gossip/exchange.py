@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST, Peer, skip_if_unavailable
+from benchmarks.support.bare_exchange import time_bare_exchange
 from benchmarks.support.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
 from benchmarks.support.engines import MODES, MONITORS, REPETITIONS, EnginePair, count_bytes
 from benchmarks.support.states import Cluster, Difference, build_snapshot
@@ -32,17 +33,20 @@ LARGE_CLUSTER_REPETITIONS: Final = 3
 FOOTNOTE: Final = "† Not like with like: monitors do not gossip heartbeats, so these nodes have nothing to exchange."
 
 
-def measure_gossiper(snapshot: Json, failure_detection: str) -> Json:
+def measure_gossiper(snapshot: Json, failure_detection: str, *, has_floor: bool = False) -> Json:
     """Return the bytes, the calls and the median CPU time with which the nodes of ``snapshot`` synchronize."""
     pair = EnginePair(snapshot, failure_detection)
-    messages, times = pair.warm_up(snapshot), []
+    messages, times, floors = pair.warm_up(snapshot), [], []
     is_large = len(snapshot["a"]["view"]) > LARGE_CLUSTER_MEMBERS
     for _ in range(LARGE_CLUSTER_REPETITIONS if is_large else REPETITIONS):
         pair.load(snapshot)
         start_time = time.process_time()
         pair.synchronize()
         times.append(time.process_time() - start_time)
-    return {"bytes": count_bytes(messages), "calls": len(messages) // 2, "cpu_us": statistics.median(times) * 1e6}
+        if has_floor:
+            floors.append(time_bare_exchange(snapshot))
+    result = {"bytes": count_bytes(messages), "calls": len(messages) // 2, "cpu_us": statistics.median(times) * 1e6}
+    return result | ({"floor_cpu_us": statistics.median(floors) * 1e6} if floors else {})
 
 
 def measure_case(endpoints: int, difference: Difference, peers: list[Peer], path: Path) -> dict[str, Json]:
@@ -50,7 +54,11 @@ def measure_case(endpoints: int, difference: Difference, peers: list[Peer], path
     log_progress(f"{endpoints:,} endpoints, {difference}")
     snapshot = build_snapshot(Cluster(endpoints), difference)
     path.write_text(json.dumps(snapshot))
-    costs = {title: measure_gossiper(snapshot, mode) for title, mode in MODES.items()}
+    has_values = difference in {Difference.ONE_VALUE, Difference.ALL_VALUES}
+    costs = {
+        title: measure_gossiper(snapshot, mode, has_floor=has_values and title == MONITORS)
+        for title, mode in MODES.items()
+    }
     for peer in peers:
         if peer is CASSANDRA:
             costs[peer.title] = peer.run(path)
@@ -86,6 +94,7 @@ def format_result(cases: list[Json]) -> str:
         (
             _format_cases(cases, "bytes before gzip", "bytes"),
             _format_cases(cases, "CPU time of both nodes, μs", "cpu_us"),
+            _format_cases(cases, "floor of that time, μs", "floor_cpu_us"),
             _format_cases(cases, "round trips", "calls"),
             FOOTNOTE,
         )

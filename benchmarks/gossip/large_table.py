@@ -235,7 +235,8 @@ async def _measure_engine_seconds(engine: GossipEngine, others: _OtherMembers) -
     return seconds
 
 
-async def _measure_cpu(endpoints: int) -> Json:
+async def measure_cpu(endpoints: int) -> Json:
+    """Return the figures of a join and of an idle member. This must run in virtual time."""
     clock = VirtualClock().now
     others = _OtherMembers(endpoints - 1, clock)
     gc.collect()
@@ -282,7 +283,7 @@ async def _measure_memory(endpoints: int) -> Json:
 def measure(endpoints: int) -> Json:
     """Return the figures in ``ROW_TITLES`` for a table of ``endpoints`` endpoints, including the member's own."""
     log_progress(f"{endpoints} endpoints")
-    return {"endpoints": endpoints, **run(_measure_cpu(endpoints)), **run(_measure_memory(endpoints))}
+    return {"endpoints": endpoints, **run(measure_cpu(endpoints)), **run(_measure_memory(endpoints))}
 
 
 def main() -> None:

@@ -3,7 +3,8 @@
 Usage: ``python -m benchmarks.kvstore.beside_cassandra [--rows N] [--missed N,...] [--runs N] [--json]``
 
 Each system runs three node processes, which all hold every row. One node misses updates while it is down, and a repair
-fixes it. The run fails unless that node has the old values before the repair and the new ones after it.
+fixes it. The run fails unless that node has the old values before the repair and the new ones after it. Both systems
+run at the same time, and take turns.
 
 This requires Linux with user namespaces, IPv6 on loopback and ``ip``. Cassandra requires ``java`` 17, ``mvn`` and
 memory for three heaps of 2 GB. Without ``java`` or ``mvn``, its recorded figures are shown.
@@ -12,12 +13,17 @@ memory for three heaps of 2 GB. Without ``java`` or ``mvn``, its recorded figure
 from __future__ import annotations
 
 import json
+import socket
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Final
 
 from benchmarks.peers import CASSANDRA, skip_if_unavailable
 from benchmarks.peers.cassandra_cluster import NODES, run_cassandra
+from benchmarks.support.bare_repair import time_bare_repair
 from benchmarks.support.common import (
+    FLOOR,
     RESULTS,
     Json,
     create_parser,
@@ -35,6 +41,7 @@ from benchmarks.support.repair_trials import (
     Trials,
     call_isolated,
     measure_cost,
+    take_turn,
     wait_until_quiet,
 )
 
@@ -49,37 +56,39 @@ compiler. Both are counted until one second after the repair, and include the id
 Wall time is that of `nodetool repair` in a process that is already running, without the start of Java or Python."""
 
 
-def measure_cluster(cluster: Cluster, row_count: int, missed_counts: list[int], runs: int) -> Json:
+def measure_cluster(cluster: Cluster, row_count: int, missed_counts: list[int], runs: int, descriptor: int) -> Json:
     """Return the cost of the default and the full repairs, the idle cost, and the time to mark a killed node down."""
-    trials = Trials(cluster, row_count)
-    trials.load()
-    result: Json = {
-        "default": [trials.measure(count, runs) for count in missed_counts],
-        # These come last, because an incremental repair would have to compare the rows that they stream.
-        "full": [trials.measure(count, 1, is_full=True) for count in missed_counts],
-    }
-    with measure_cost(cluster.pids) as idle:
-        time.sleep(IDLE_SECONDS - TAIL_SECONDS)
-    result["idle_bytes_per_second"] = idle["bytes"] / IDLE_SECONDS
-    result["idle_cpu_seconds_per_second"] = idle["cpu_seconds"] / IDLE_SECONDS
-    wait_until_quiet(cluster.pids)
-    start_time = time.monotonic()
-    cluster.kill_second_node()
-    return result | {"down_seconds": time.monotonic() - start_time}
+    with socket.socket(fileno=descriptor) as baton:
+        trials = Trials(cluster, row_count, partial(take_turn, baton))
+        trials.load()
+        result: Json = {
+            "default": [trials.measure(count, runs) for count in missed_counts],
+            # These come last, because an incremental repair would have to compare the rows that they stream.
+            "full": [trials.measure(count, 1, is_full=True) for count in missed_counts],
+        }
+        with take_turn(baton), measure_cost(cluster.pids) as idle:
+            time.sleep(IDLE_SECONDS - TAIL_SECONDS)
+        result["idle_bytes_per_second"] = idle["bytes"] / IDLE_SECONDS
+        result["idle_cpu_seconds_per_second"] = idle["cpu_seconds"] / IDLE_SECONDS
+        with take_turn(baton):
+            wait_until_quiet(cluster.pids)
+            start_time = time.monotonic()
+            cluster.kill_second_node()
+            return result | {"down_seconds": time.monotonic() - start_time}
 
 
-def measure_kvstore(row_count: int, missed_counts: list[int], runs: int) -> Json:
+def measure_kvstore(row_count: int, missed_counts: list[int], runs: int, descriptor: int) -> Json:
     """Start kvstore, and return the result of :func:`measure_cluster`."""
     log_progress("starting kvstore")
     with run_kvstore(len(NODES)) as cluster:
-        return measure_cluster(cluster, row_count, missed_counts, runs)
+        return measure_cluster(cluster, row_count, missed_counts, runs, descriptor)
 
 
-def measure_cassandra(row_count: int, missed_counts: list[int], runs: int) -> Json:
+def measure_cassandra(row_count: int, missed_counts: list[int], runs: int, descriptor: int) -> Json:
     """Start Cassandra, and return the result of :func:`measure_cluster`."""
     log_progress(f"starting {CASSANDRA.title}")
     with run_cassandra() as cluster:
-        return measure_cluster(cluster, row_count, missed_counts, runs)
+        return measure_cluster(cluster, row_count, missed_counts, runs, descriptor)
 
 
 def load_recorded_cassandra(row_count: int) -> Json | None:
@@ -91,16 +100,26 @@ def load_recorded_cassandra(row_count: int) -> Json | None:
 
 
 def measure(row_count: int, missed_counts: list[int], runs: int) -> Json:
-    """Measure one system after the other. The result for ``cassandra`` is recorded or None if it cannot run."""
-    cassandra = None
-    with skip_if_unavailable(CASSANDRA):
-        CASSANDRA.build()
-        cassandra = call_isolated(measure_cassandra, row_count, missed_counts, runs)
+    """Measure the systems in turns. The result for ``cassandra`` is recorded or None if it cannot run."""
+    cassandra, (ours, theirs) = None, socket.socketpair()
+    with ours, theirs, ThreadPoolExecutor(1) as pool:
+        theirs.send(b".")
+        with skip_if_unavailable(CASSANDRA):
+            CASSANDRA.build()
+            cassandra = pool.submit(call_isolated, measure_cassandra, row_count, missed_counts, runs, theirs)
+        if cassandra is None:
+            theirs.close()
+        kvstore = call_isolated(measure_kvstore, row_count, missed_counts, runs, ours)
     return {
         "rows": row_count,
         "runs": runs,
-        "cassandra": cassandra or load_recorded_cassandra(row_count),
-        "kvstore": call_isolated(measure_kvstore, row_count, missed_counts, runs),
+        "cassandra": cassandra.result() if cassandra else load_recorded_cassandra(row_count),
+        "kvstore": kvstore,
+        FLOOR: [
+            {"writes": count, "cpu_seconds": time_bare_repair(row_count, count, runs)}
+            for count in missed_counts
+            if count
+        ],
     }
 
 
@@ -120,6 +139,8 @@ def format_repairs(result: Json, mark: str) -> str:
                 for case in cases
                 if case["writes"] == count
             ]
+        floors = [case["cpu_seconds"] for case in result[FLOOR] if case["writes"] == count]
+        lines += [[f"{situation}: {FLOOR}", "-", seconds, "-", count] for seconds in floors]
     header = [f"three replicas of {result['rows']:,} rows", "bytes", "CPU time, s", "wall time, s", "rows streamed"]
     return format_table(header, lines)
 
@@ -152,7 +173,7 @@ def main() -> None:
     add = parser.add_argument
     add("--rows", type=int, default=200_000, help="rows per replica (default: %(default)s)")
     add("--missed", type=parse_numbers, default="0,200,20000", metavar="N,...", help="numbers of missed updates")
-    add("--runs", type=int, default=3, help="repetitions of each default repair (default: %(default)s)")
+    add("--runs", type=int, default=5, help="repetitions of each default repair (default: %(default)s)")
     options = parser.parse_args()
     if max(options.missed) > options.rows:
         parser.error(f"--missed must be at most the {options.rows} rows, got {max(options.missed)}")

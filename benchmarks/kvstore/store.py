@@ -4,7 +4,7 @@ Usage: ``python -m benchmarks.kvstore.store [--seconds 9] [--clients 32] [--keys
 
 Both systems use plaintext. A put is acknowledged once a majority has it on disk, and a get is linearizable. The
 measurements alternate so that both see the same machine load. A batch puts 100 random keys, and is a transaction only
-in etcd.
+in etcd. Puts are also sent to the floor in ``support/bare_store.py``.
 
 Set ``ETCD`` to the etcd executable if it is not on the PATH (Debian provides it in ``etcd-server``). Without etcd,
 only the store is measured.
@@ -17,6 +17,7 @@ import os
 import shutil
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -29,7 +30,10 @@ from typing import Any, Final
 
 import grpc
 
+from benchmarks.support import bare_store
 from benchmarks.support.common import (
+    FLOOR,
+    ROOT,
     Json,
     create_parser,
     format_table,
@@ -52,6 +56,7 @@ _METHODS: Final = {
     ("kvstore", "puts"): "/kvstore.v1.KeyValueService/Write",
     ("kvstore", "gets"): "/kvstore.v1.KeyValueService/Get",
     ("kvstore", "batches"): "/kvstore.v1.KeyValueService/Write",
+    (FLOOR, "puts"): f"/{bare_store.SERVICE}/Write",
     ("etcd", "puts"): "/etcdserverpb.KV/Put",
     ("etcd", "gets"): "/etcdserverpb.KV/Range",
     ("etcd", "batches"): "/etcdserverpb.KV/Txn",
@@ -79,12 +84,29 @@ def store_cluster(directory: Path) -> Iterator[Cluster]:
         stop_cluster(nodes)
 
 
+def _choose_addresses(count: int) -> list[str]:
+    with ExitStack() as reservations:
+        return [f"127.0.0.1:{reservations.enter_context(reserve_port())}" for _ in range(count)]
+
+
+@contextmanager
+def bare_cluster(directory: Path) -> Iterator[Cluster]:
+    """Run the nodes of the floor for the duration of the context."""
+    addresses, pids = _choose_addresses(NODES), []
+    with ExitStack() as stack:
+        for number in range(NODES):
+            arguments = str(directory / f"bare{number}"), *addresses[number:], *addresses[:number]
+            process = subprocess.Popen([sys.executable, "-m", bare_store.__name__, *arguments], cwd=ROOT)
+            stack.callback(stack.enter_context(process).kill)
+            pids.append(process.pid)
+        yield Cluster(FLOOR, addresses, pids)
+
+
 @contextmanager
 def etcd_cluster(program: str, directory: Path) -> Iterator[Cluster]:
     """Run an etcd cluster for the duration of the context."""
-    with ExitStack() as reservations:
-        ports = [reservations.enter_context(reserve_port()) for _ in range(2 * NODES)]
-    clients, peers = ([f"127.0.0.1:{port}" for port in port_group] for port_group in (ports[:NODES], ports[NODES:]))
+    addresses = _choose_addresses(2 * NODES)
+    clients, peers = addresses[:NODES], addresses[NODES:]
     members = ",".join(f"n{number}=http://{peer}" for number, peer in enumerate(peers))
     processes = []
     for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
@@ -158,9 +180,10 @@ def measure(clusters: Sequence[Cluster], *, clients: int, key_count: int, second
     """Return the median results of several rounds, alternating between the clusters."""
     results = []
     for operation, count in ("puts", clients), ("gets", clients), ("puts", 1), ("gets", 1), ("batches", clients):
-        rounds: dict[str, list[Json]] = {cluster.name: [] for cluster in clusters}
+        selected = [cluster for cluster in clusters if (cluster.name, operation) in _METHODS]
+        rounds: dict[str, list[Json]] = {cluster.name: [] for cluster in selected}
         for _ in range(ROUNDS):
-            for cluster in clusters:
+            for cluster in selected:
                 log_progress(f"{cluster.name}: {operation} with {count} clients")
                 load = generate_load(cluster, operation, clients=count, key_count=key_count, seconds=seconds / ROUNDS)
                 rounds[cluster.name].append(asyncio.run(load))
@@ -181,7 +204,7 @@ def main() -> None:
         parser.error(f"--keys must be at least {BATCH_ROWS}, which is the size of a batch; got {options.keys}")
     program = os.environ.get("ETCD") or shutil.which("etcd")
     with tempfile.TemporaryDirectory(prefix="benchmark-") as directory, ExitStack() as stack:
-        clusters = [stack.enter_context(store_cluster(Path(directory)))]
+        clusters = [stack.enter_context(run(Path(directory))) for run in (store_cluster, bare_cluster)]
         if program is None:
             report_skip("etcd", "it is not installed; install it, or set ETCD to its path")
         else:

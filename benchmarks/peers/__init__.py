@@ -1,6 +1,6 @@
 """Small programs that benchmark other published libraries ("peers"), each in the library's own language.
 
-The programs are built under ``build/peers``. Cassandra requires ``java`` and ``mvn``, memberlist requires ``go``, and
+The programs are built under ``build/peers``. Cassandra requires Java 17 and ``mvn``, memberlist requires ``go``, and
 chitchat, riblt and negentropy require ``cargo``. A peer whose tools or packages are missing is skipped with a message.
 """
 
@@ -81,13 +81,15 @@ class Peer:
 
 #: The internal JDK packages that Cassandra accesses. Its own startup scripts open them too.
 _JDK_PACKAGES: Final = ("jdk.internal.misc", "jdk.internal.ref", "sun.nio.ch", "java.io", "java.nio", "java.lang")
+#: Cassandra 5.0 does not run on a later Java than 17, which Linux distributions install beside their default one.
+JAVA: Final = next(map(str, Path("/usr/lib/jvm").glob("*-17-*/bin/java")), "java")
 CASSANDRA: Final = Peer(
     "cassandra",
     "Cassandra 5.0.8",
     ("java", "mvn"),
     ("mvn", "-q", "-B", "package"),
     (
-        "java",
+        JAVA,
         *(
             f"--add-{directive}=java.base/{name}=ALL-UNNAMED"
             for name in _JDK_PACKAGES

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
-from benchmarks.peers import BUILD, CASSANDRA, cql
+from benchmarks.peers import BUILD, CASSANDRA, JAVA, cql
 from benchmarks.support.common import Json
 from benchmarks.support.repair_trials import KEY_PATTERN, Rows, TrialError, measure_cost, wait_until_quiet
 from gossiper_tools.kvstore.devcluster.children import wait_until
@@ -36,7 +36,7 @@ _JDK_PACKAGES: Final = {
 }
 _JAVA: Final = (
     *("setpriv", "--pdeathsig=KILL"),  # No JVM outlives the benchmark, even if that is killed.
-    "java",
+    JAVA,
     *(f"--add-opens={module}/{name}=ALL-UNNAMED" for module, names in _JDK_PACKAGES.items() for name in names.split()),
     *("-cp", f"{_TARGET}/classes:{_TARGET}/dependency/*"),
 )

@@ -17,6 +17,8 @@ from typing import Any, Final
 ROOT: Final = Path(__file__).resolve().parents[2]
 #: The stored results of the last complete run.
 RESULTS: Final = ROOT / "benchmarks" / "results.json"
+#: The title of a bare Python program that does only the work which any implementation must do.
+FLOOR: Final = "floor"
 
 Json = dict[str, Any]
 

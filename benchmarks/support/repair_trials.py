@@ -9,12 +9,13 @@ from __future__ import annotations
 import json
 import os
 import pkgutil
+import socket
 import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from random import Random
 from typing import Final, Protocol
@@ -110,16 +111,19 @@ def _log_repair(title: str, result: Json) -> None:
 class Trials:
     """A series of repairs of ``cluster``. Every system gets the same rows, and misses the same updates."""
 
-    def __init__(self, cluster: Cluster, row_count: int) -> None:
-        self._cluster = cluster
+    def __init__(
+        self, cluster: Cluster, row_count: int, take_turn: Callable[[], AbstractContextManager[None]] = nullcontext
+    ) -> None:
+        self._cluster, self._take_turn = cluster, take_turn
         self._keys = [b"user%012d" % number for number in range(row_count)]
         self._rng = Random(1)
 
     def load(self) -> None:
         """Write all rows, and repair them once, so that the trials start from equal and repaired replicas."""
         log_progress(f"writing {len(self._keys):,} rows")
-        self._cluster.write(self._generate_rows(self._keys))
-        _log_repair("first repair", self._cluster.repair(is_full=False))
+        with self._take_turn():
+            self._cluster.write(self._generate_rows(self._keys))
+            _log_repair("first repair", self._cluster.repair(is_full=False))
 
     def measure(self, write_count: int, runs: int, *, is_full: bool = False) -> Json:
         """Return the medians of ``runs`` repairs, before each of which the last node misses ``write_count`` updates.
@@ -127,7 +131,10 @@ class Trials:
         Raises:
             TrialError: If a repair had nothing to fix, left a row stale, or streamed rows between equal replicas.
         """
-        results = [self._run_trial(write_count, is_full=is_full) for _ in range(runs)]
+        results = []
+        for _ in range(runs):
+            with self._take_turn():
+                results.append(self._run_trial(write_count, is_full=is_full))
         medians = {name: statistics.median_low(result[name] for result in results) for name in results[0]}
         return {"writes": write_count, "runs": runs} | medians
 
@@ -162,14 +169,38 @@ class Trials:
         return list(values)
 
 
+@contextmanager
+def take_turn(baton: socket.socket) -> Iterator[None]:
+    """Wait until the process at the other end of ``baton`` has passed its turn or has ended, and pass it afterward."""
+    with suppress(ConnectionError):
+        baton.recv(1)
+    yield
+    with suppress(ConnectionError):
+        baton.send(b".")
+
+
 def call_isolated(function: Callable[..., Json], *arguments: object) -> Json:
-    """Call a module's function in a new process and network namespace. Its arguments and result are sent as JSON."""
+    """Call a module's function in a new process and network namespace.
+
+    Its arguments and result are sent as JSON. A socket is passed as the number of its descriptor, and is closed here.
+    """
+    sockets = [argument for argument in arguments if isinstance(argument, socket.socket)]
     spec = sys.modules[function.__module__].__spec__  # This has the real name of a module that runs as __main__.
     assert spec is not None
     command = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
-    command += [sys.executable, "-m", __name__, f"{spec.name}:{function.__name__}", json.dumps(arguments)]
+    command += [
+        sys.executable,
+        "-m",
+        __name__,
+        f"{spec.name}:{function.__name__}",
+        json.dumps(arguments, default=socket.socket.fileno),
+    ]
     # After Ctrl-C, subprocess.run would kill the process before it has stopped its nodes.
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(
+        command, cwd=ROOT, stdout=subprocess.PIPE, pass_fds=[*map(socket.socket.fileno, sockets)]
+    ) as process:
+        for passed in sockets:
+            passed.close()
         output, _ = process.communicate()
     if process.returncode:
         sys.exit(f"{function.__name__} failed with exit status {process.returncode}")

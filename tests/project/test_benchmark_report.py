@@ -50,7 +50,7 @@ def test_overview_computes_the_best_peer_and_the_verdict(memory_mb: dict[str, in
     member = results["processes"]["members"][0]
     results["processes"]["members"] = [member | {"title": name, "memory_mb": mb} for name, mb in memory_mb.items()]
     (row,) = (line for line in report.build_overview(results).splitlines() if "Memory" in line)
-    assert row.strip("| ").split(" | ")[1:] == expected
+    assert row.strip("| ").split(" | ")[1:4] == expected
 
 
 def find_legend_colors(directory: Path) -> dict[str, set[str]]:

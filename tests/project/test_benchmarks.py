@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from benchmarks.__main__ import find_module
-from benchmarks.gossip import data_centers, digests, exchange, large_table, spread, steady_changes
+from benchmarks.gossip import data_centers, digests, exchange, large_table, spread, steady_changes, steady_cpu
 from benchmarks.kvstore import store
 from benchmarks.membership import detection, detector_quality, processes
 from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST
@@ -110,6 +110,11 @@ def test_scans_of_gunicorn_workers_are_counted() -> None:
 
 
 @pytest.mark.soak
+def test_steady_cpu_time_is_measured_without_cassandra() -> None:
+    assert steady_cpu.measure(10, 1, 10, has_cassandra=False).keys() == {MONITORS}
+
+
+@pytest.mark.soak
 def test_exchange_counts_every_round_trip_in_both_modes() -> None:
     cases = run_benchmark("exchange", "--endpoints=10", "--rounds=1", "--without-peers")["cases"]
     for mode in MODES:
@@ -181,7 +186,7 @@ def test_fixed_members_send_less_than_cassandra_before_and_after_gzip(members: i
 
 def test_joining_ten_thousand_members_takes_bytes_in_proportion(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(large_table, "IDLE_SECONDS", 1)
-    small, large = (run_virtual(large_table._measure_cpu(endpoints)) for endpoints in (1000, 10_000))
+    small, large = (run_virtual(large_table.measure_cpu(endpoints)) for endpoints in (1000, 10_000))
     assert large["join_mb"] <= 11.5 * small["join_mb"]
     assert large["join_gzip_mb"] <= 1.5
 

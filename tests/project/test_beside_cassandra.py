@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -12,8 +14,9 @@ import pytest
 
 from benchmarks.kvstore import beside_cassandra
 from benchmarks.support import common
+from benchmarks.support.bare_repair import time_bare_repair
 from benchmarks.support.common import Json, collect_environment
-from benchmarks.support.repair_trials import Rows, TrialError, Trials
+from benchmarks.support.repair_trials import Rows, TrialError, Trials, take_turn
 
 pytestmark = pytest.mark.slow
 
@@ -75,6 +78,27 @@ def test_repair_that_did_other_work_is_rejected(cluster: FakeCluster, write_coun
         run_trial(cluster, write_count)
 
 
+def test_two_series_take_turns_until_one_ends() -> None:
+    order: list[str] = []
+
+    def run(name: str, baton: socket.socket, count: int) -> None:
+        with baton:
+            for _ in range(count):
+                with take_turn(baton):
+                    order.append(name)
+
+    first, second = socket.socketpair()
+    second.send(b".")
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(run, "b", second, 2)
+        run("a", first, 4)
+    assert "".join(order) == "ababaa"
+
+
+def test_floor_copies_the_missed_rows() -> None:
+    assert time_bare_repair(100, 10, 2) > 0  # It fails unless each row arrives and is newer.
+
+
 def build_system(size_bytes: int) -> Json:
     cases = [{"writes": 200, "bytes": size_bytes, "cpu_seconds": 1.0, "seconds": 1.0, "rows_streamed": 200}]
     idle = {"idle_bytes_per_second": 1.0, "idle_cpu_seconds_per_second": 1.0}
@@ -90,6 +114,7 @@ def without_java(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(common, "_skipped_peers", set())
     monkeypatch.setattr(beside_cassandra, "RESULTS", tmp_path / "results.json")
     monkeypatch.setattr(beside_cassandra, "call_isolated", lambda *_: build_system(111))
+    monkeypatch.setattr(beside_cassandra, "time_bare_repair", lambda *_: 0.5)
     monkeypatch.setattr(sys, "argv", ["beside_cassandra", "--json"])
 
 
