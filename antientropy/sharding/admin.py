@@ -273,7 +273,7 @@ class ShardedRepairAdmin(RepairAdmin):
         return response
 
 
-async def build_repair_overview(service: RepairService, scheduler: RepairScheduler) -> dict[str, object]:
+async def build_repair_overview(service: RepairService, scheduler: RepairScheduler) -> dict[str, Any]:
     """Return JSON-compatible data about the local ranges and repairs for the status page.
 
     The result lists the running repairs of all nodes, or the most recent one if none is running. Asking the other nodes

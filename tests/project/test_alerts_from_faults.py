@@ -200,7 +200,7 @@ async def test_outage_of_kvstore_fires_and_a_rolling_restart_does_not(cluster: S
             for node in cluster.nodes.values():
                 if node not in services:
                     services[node] = KeyValueService(Mock(return_value=node))
-                    node.gossiper.metrics.add_collector(services[node].histogram)
+                    node.gossiper.metrics.add_collector(services[node].requests.histogram)
                 for key in b"city", b"":  # An invalid request is the client's fault.
                     with suppress(grpc.aio.AbortError):
                         await services[node].Write(pb.WriteRequest(mutations=[pb.Mutation(key=key)]), context)

@@ -92,7 +92,13 @@ def test_crash_during_a_save_leaves_a_table_that_opens(
     store: ApplicationRowStore, database: Any, saved_count: int
 ) -> None:
     backups, save, commit_count = [], database.save, store.commit_count
-    database.save = lambda rows: (save(rows[:saved_count]), backups.append(database.back_up()), save(rows))
+
+    def save_and_back_up(rows: list[Any]) -> None:
+        save(rows[:saved_count])
+        backups.append(database.back_up())
+        save(rows)
+
+    database.save = save_and_back_up
     store.apply(NEW_ROWS)
     store.close()
     with backups[0].open() as reopened:
@@ -205,7 +211,12 @@ def test_database_of_another_cluster_is_refused(store: ApplicationRowStore) -> N
 
 def test_read_during_a_save_returns_the_old_row(store: ApplicationRowStore, database: Any) -> None:
     seen, save = [], database.save
-    database.save = lambda rows: (save(rows), seen.extend(store.get_many([b"a", b"c"])))
+
+    def save_and_read(rows: list[Any]) -> None:
+        save(rows)
+        seen.extend(store.get_many([b"a", b"c"]))
+
+    database.save = save_and_read
     store.apply(NEW_ROWS)
     assert seen == [A, None]
 

@@ -384,7 +384,7 @@ def test_repair_panel_shows_its_scope_by_the_clock_of_the_node_and_withdraws_old
 
 
 def test_pause_of_the_repairs_is_shown(site: Site) -> None:
-    ranges = [{"repaired_at": None, "due_at": None, "waits_for": [], "not_asked": []}]
+    ranges: list[object] = [{"repaired_at": None, "due_at": None, "waits_for": [], "not_asked": []}]
     application = WebPage(site.observer, repairs=lambda: {"ranges": ranges, "repairs": [], "is_paused": True})
     with closing(WebListener(application, "0")) as listener:
         site.page.goto(f"http://{listener.address}/")

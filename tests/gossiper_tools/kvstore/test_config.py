@@ -104,8 +104,9 @@ def test_every_setting_is_an_option_of_serve() -> None:
 
 @pytest.mark.parametrize("setting", [{"replication_factor": 2.5}, {"replication_factor": 0}, {"data_dir": None}])
 def test_program_that_embeds_a_node_gets_one_clear_error_for_a_bad_setting(setting: dict[str, Any]) -> None:
+    settings: dict[str, Any] = {"data_dir": Path("data"), **setting}
     with pytest.raises(SettingsError, match=next(iter(setting))):
-        KvStoreConfig(**{"data_dir": Path("data")} | setting)
+        KvStoreConfig(**settings)
 
 
 def test_data_directory_may_be_a_string() -> None:

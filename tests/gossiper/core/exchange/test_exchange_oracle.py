@@ -129,9 +129,9 @@ def cases(draw: st.DrawFn, mode: str, *, only_values_differ: bool) -> Case:
 
 def draw_cases(data: st.DataObject, mode: str) -> dict[str, Case]:
     # Any other difference needs digests, so the versions would hardly ever be compared.
-    strategy = cases(mode, only_values_differ=data.draw(st.booleans(), "only values differ"))
+    strategy = cases(mode, only_values_differ=data.draw(st.booleans(), label="only values differ"))
     table = data.draw(st.dictionaries(st.sampled_from(ENDPOINTS), strategy, min_size=1))
-    if data.draw(st.booleans(), "has large states"):
+    if data.draw(st.booleans(), label="has large states"):
         row = Row(int(START.wall), 1000, 1, 1, 0)
         table |= dict.fromkeys(LARGE_ENDPOINTS, Case((row, replace(row, version=2, value="x" * 16_000))))
     return table

@@ -161,7 +161,7 @@ def test_queued_record_describes_its_origin(member: Gossiper, caplog: pytest.Log
     assert {record.threadName for record in records} == {"gossiper", threading.current_thread().name}
     for record in records:
         assert (record.funcName, record.getMessage()) == ("fail", "failed with ['a\\n']")
-        assert record.exc_info is not None
+        assert record.exc_info
         assert record.exc_info[0] is ValueError
 
 
