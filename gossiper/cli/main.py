@@ -12,10 +12,8 @@ from typing import Any
 import click
 
 from gossiper.cli.tls import tls
-from gossiper.config import GossipConfig
 from gossiper.core.model.endpoints import canonical_endpoint, is_port
 from gossiper.errors import GossipError, LocalStateError
-from gossiper.member.protocol.persistence import MemberFiles, reset_identity
 from gossiper.version import __version__
 from peerkit.cli import (
     CommandGroup,
@@ -32,6 +30,8 @@ from peerkit.files import make_private
 from peerkit.logs import format_rfc3339
 from peerkit.settings import SettingsError, build, read_toml
 from peerkit.tls.secret import generate_secret
+lazy from gossiper.config import GossipConfig
+lazy from gossiper.member.protocol.persistence import MemberFiles, reset_identity
 
 
 @click.group(
