@@ -123,9 +123,10 @@ async def test_guide_excludes_all_spans_of_a_member(
 
 def test_guide_names_every_service_of_the_libraries() -> None:
     services = {
-        f"{package}.v1.{name}"
-        for package in ("gossiper", "antientropy")
-        for path in (ROOT / "proto" / package).rglob("*.proto")
+        f"{package}.{name}"
+        for library in ("gossiper", "antientropy")
+        for path in (ROOT / "proto" / library).rglob("*.proto")
+        for package in re.findall(r"(?m)^package (\S+);", path.read_text())
         for name in re.findall(r"(?m)^service (\w+)", path.read_text())
     }
     assert set(read_excluded_services().split(",")) == services
