@@ -37,6 +37,7 @@ SIMULATED: Final = (
 )
 #: The benchmarks that depend on real time. They run one after the other.
 TIMED: Final = (
+    "interfaces",
     "exchange",
     "steady_cpu",
     "large_table",

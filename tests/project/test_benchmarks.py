@@ -18,8 +18,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from namespaces import require_isolation
 
 from benchmarks.__main__ import find_module
+from benchmarks.floors import interfaces, timing
 from benchmarks.gossip import data_centers, digests, exchange, large_table, spread, steady_changes, steady_cpu
 from benchmarks.kvstore import store
 from benchmarks.membership import detection, detector_quality, processes
@@ -29,6 +31,7 @@ from benchmarks.support import process_cluster
 from benchmarks.support.common import RESULTS, ROOT, print_result, read_cpu_seconds
 from benchmarks.support.engines import HEARTBEATS, MODES, MONITORS, EnginePair, count_bytes, count_sent_bytes
 from benchmarks.support.members import imitate_cassandra
+from benchmarks.support.repair_trials import call_isolated
 from benchmarks.support.states import ADDRESSES, Cluster, Difference, build_snapshot
 from gossiper.testing import run as run_virtual
 
@@ -317,6 +320,51 @@ def test_store_serves_the_load_generator(tmp_path: Path) -> None:
     with store.store_cluster(tmp_path) as cluster:
         results = store.measure([cluster], clients=2, key_count=1000, seconds=0.3)
     assert min(result["per_second"] for result in results) > 0
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", interfaces.CASES)
+def test_interface_is_timed_beside_its_floor(name: str) -> None:
+    require_isolation()
+    result = call_isolated(interfaces.measure, name, 0.02, 1)
+    assert result["large"]["size"] == 10 * result["small"]["size"]
+    assert min(result["small"]["ratio"], result["large"]["ratio"]) > 0
+
+
+def summarize_turns(name: str, growths: list[float], floor_seconds: float = 1.0) -> dict[str, Any]:
+    """Return the result of a case whose large size costs each of ``growths`` times the small one in one turn."""
+    return timing.summarize(interfaces.CASES[name], 10, [[(2.0, 1.0), (2 * x, floor_seconds)] for x in growths])
+
+
+@pytest.mark.parametrize(
+    ("name", "growths", "is_excessive"),
+    [
+        ("is-alive", [2.5], False),
+        ("is-alive", [5], True),
+        ("is-alive", [1, 50, 1], False),
+        ("is-alive", [9, 1, 9], True),
+        ("members", [25], False),
+        ("members", [50], True),
+        ("memory-cluster", [250], False),
+        ("memory-cluster", [500], True),
+    ],
+)
+def test_cost_may_grow_only_a_little_faster_than_its_job(name: str, growths: list[float], is_excessive: bool) -> None:
+    assert timing.has_excessive_growth(summarize_turns(name, growths)) is is_excessive
+
+
+@pytest.mark.parametrize(("growth", "status"), [(1, 0), (10, 1)])
+def test_interfaces_are_sorted_by_ratio_and_excessive_growth_fails(
+    growth: float, status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    results = {"is-alive": summarize_turns("is-alive", [growth]), "members": summarize_turns("members", [10], 0.5)}
+    monkeypatch.setattr(interfaces, "call_isolated", lambda _function, name, *_: results[name])
+    monkeypatch.setattr(sys, "argv", ["interfaces", "is-alive", "members", "--json"])
+    assert interfaces.main() == status
+    output, log = capsys.readouterr()
+    ratios = [(case["name"], case["large"]["ratio"]) for case in json.loads(output)["cases"]]
+    assert ratios == [("members", 40), ("is-alive", 2 * growth)]
+    assert log.count("is-alive failed") == status
 
 
 @pytest.mark.soak
