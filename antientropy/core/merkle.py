@@ -30,6 +30,8 @@ FAN_OUT: Final = 16
 _ROWS_PER_LEAF_INITIAL: Final = 32
 #: The average number of rows per leaf above which a deeper tree is built. Listing such a leaf takes a few kilobytes.
 _ROWS_PER_LEAF_MAX: Final = 128
+#: The number of changes up to which applying each to every level is faster than sorting and combining them first.
+_UNSORTED_CHANGES_MAX: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +114,12 @@ class Level:
                 copy[first : last + 1] = column[first : last + 1]
         return level
 
+    def add(self, nodes: NDArray[np.integer], digests: NDArray[np.uint64], counts: NDArray[np.int64] | int) -> None:
+        """Add mixed digests of shape (n, 2) and their counts to `nodes`, which may be in any order and may repeat."""
+        np.bitwise_xor.at(self.high, nodes, digests[:, 0])
+        np.bitwise_xor.at(self.low, nodes, digests[:, 1])
+        np.add.at(self.counts, nodes, counts)
+
     def clear(self, where: slice) -> None:
         """Reset the selected nodes to empty."""
         for column in (self.high, self.low, self.counts):
@@ -168,12 +176,18 @@ class HashTree:
         if not len(tokens):
             return
 
-        # Sorting once and reducing runs of equal nodes is about twice as fast as bitwise_xor.at on each level. For
-        # 1,000,000 rows it takes 0.18 s instead of 0.32 s, including 0.1 s for the sort.
         mixed_digests = hashing.epoch_digests(digests, self.epoch)
         high, low, counts = mixed_digests[:, 0], mixed_digests[:, 1], signs.astype(np.int64)
         nodes = nodes_for_tokens(tokens, LEVEL_BITS * self.depth)
-        if len(nodes) > 1 and bool((nodes[1:] < nodes[:-1]).any()):
+        if len(nodes) <= _UNSORTED_CHANGES_MAX:
+            for tree_level in reversed(self.levels):
+                tree_level.add(nodes, mixed_digests, counts)
+                nodes = nodes >> LEVEL_BITS
+            return
+
+        # Sorting once and reducing runs of equal nodes is about twice as fast as bitwise_xor.at on each level. For
+        # 1,000,000 rows it takes 0.18 s instead of 0.32 s, including 0.1 s for the sort.
+        if bool((nodes[1:] < nodes[:-1]).any()):
             order = np.argsort(nodes, kind="stable")
             nodes, high, low, counts = nodes[order], high[order], low[order], counts[order]
         for level in range(self.depth, -1, -1):
@@ -262,9 +276,7 @@ class HashTree:
             leaves.clear(slice(leaf, leaf + 1))
         mixed_digests = hashing.epoch_digests(edge_rows.digests, self.epoch)
         nodes = nodes_for_tokens(edge_rows.tokens, LEVEL_BITS * self.depth)
-        np.bitwise_xor.at(leaves.high, nodes, mixed_digests[:, 0])
-        np.bitwise_xor.at(leaves.low, nodes, mixed_digests[:, 1])
-        np.add.at(leaves.counts, nodes, 1)
+        leaves.add(nodes, mixed_digests, 1)
         _recompute_ancestors(self.levels, [leaf for part in tokens.ranges for leaf in node_span(part, self.depth)])
 
     def equals(self, other: HashTree) -> bool:

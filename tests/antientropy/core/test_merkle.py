@@ -285,3 +285,17 @@ def test_sets_that_collide_under_one_epoch_differ_under_another() -> None:
     assert 2 <= len(colliding) <= 30
     assert sum(is_colliding(2, pair) for pair in colliding) <= 2
     assert all(xor_digests(1, pair) != xor_digests(1, first) for pair in colliding)
+
+
+@pytest.mark.parametrize("depth", [1, 3])
+@pytest.mark.parametrize("is_sorted", [False, True])
+def test_large_batch_has_the_effect_of_its_single_changes(depth: int, is_sorted: bool) -> None:
+    rows = [Row(b"%d" % (number % 300), 1, b"") for number in range(400)]
+    digests = to_sorted_digests(rows) if is_sorted else to_digests(rows)
+    signs = np.array(Random(1).choices([1, -1], k=len(rows)), np.int8)
+    together, singly = HashTree(depth, epoch=3), HashTree(depth, epoch=3)
+    together.apply_changes(digests.tokens, digests.digests, signs)
+    for index in range(len(rows)):
+        singly.apply_changes(digests.tokens[[index]], digests.digests[[index]], signs[[index]])
+    assert together.equals(singly)
+    assert together.is_consistent(depth)
