@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
+import threading
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
@@ -13,16 +13,21 @@ from antientropy.core import hashing
 from antientropy.core.arguments import check_type
 from antientropy.core.merkle import FAN_OUT, HashTree, Level, choose_depth
 from antientropy.core.rows import RowDigests
+from antientropy.core.sorted_entries import Entry, SortedEntries
 from antientropy.core.tokens import LEVEL_BITS, TOKEN_BITS, TokenRange, ranges_for_nodes
 
 #: A serialized tree is this header, the leaves, and a checksum of both.
 _HEADER: Final = b"MKT" + bytes([hashing.HASH_VERSION])
 _LEAF: Final = np.dtype([("high", "<u8"), ("low", "<u8"), ("count", "<u4")])
 _CHECKSUM_BYTES: Final = 8
+_STRING_TYPES: Final = str | bytes
+#: The number of changes that may wait for the next read. Hashing a batch costs little more than hashing one change.
+_PENDING_CHANGES_MAX: Final = 1_024
+#: The lock under which the pending changes of any tree are applied, because a read does that too. A lock in each tree
+#: would keep it from being pickled.
+_pending_lock: Final = threading.Lock()
 
 Key = TypeVar("Key", bound=str | bytes)
-#: A key's token, its bytes, the digest of its pair, and the key as it was passed. The bytes order equal tokens.
-_Entry = tuple[int, bytes, bytes, Key]
 
 
 class MerkleTree(Generic[Key]):  # noqa: PLW1641 - a mutable tree must not be hashable
@@ -50,26 +55,34 @@ class MerkleTree(Generic[Key]):  # noqa: PLW1641 - a mutable tree must not be ha
     """
 
     def __init__(self, pairs: Mapping[Key, str | bytes] | Iterable[tuple[Key, str | bytes]]) -> None:
-        entries: dict[bytes, _Entry[Key]] = {}
+        entries: dict[bytes, Entry[Key]] = {}
         items = pairs.items() if isinstance(pairs, Mapping) else check_type("pairs", pairs, Iterable)
         for pair in items:
-            entry = _build_entry(pair)
+            entry = _build_entry(*_check_pair(pair))
             if entries.setdefault(entry[1], entry) is not entry:
                 raise ValueError(f"duplicate key {pair[0]!r}: pass each key once")
-        self._entries: list[_Entry[Key]] | None = sorted(entries.values())
-        self._tree = HashTree.build(_build_rows(self._entries))
+        self._entries: SortedEntries[Key] | None
+        self._build(sorted(entries.values()))
 
     def __setitem__(self, key: Key, value: str | bytes) -> None:
         """Add a key, or replace its value."""
-        entry = _build_entry((check_type("key", key, str | bytes), check_type("value", value, str | bytes)))
-        self._replace(self._find(entry), [entry])
+        entry = _build_entry(check_type("key", key, _STRING_TYPES), check_type("value", value, _STRING_TYPES))
+        entries = self._get_entries()
+        replaced = entries.put(entry)
+        self._record_change(entry, 1)
+        if replaced is not None:
+            self._record_change(replaced, -1)
+        # Levels are never removed, or a size that hovers around a threshold would cause a rebuild for each update.
+        elif choose_depth(len(entries)) > self._applied_tree.depth:
+            self._build(entries.select(TokenRange.full()))
 
     def __delitem__(self, key: Key) -> None:
         """Remove a key, or raise KeyError if the tree does not have it."""
-        span = self._find(_build_entry((check_type("key", key, str | bytes), b"")))
-        if span.start == span.stop:
+        key_bytes = _encode(check_type("key", key, _STRING_TYPES))
+        removed = self._get_entries().pop(hashing.token_of(key_bytes), key_bytes)
+        if removed is None:
             raise KeyError(key)
-        self._replace(span, [])
+        self._record_change(removed, -1)
 
     def __eq__(self, other: object) -> bool:
         """Compare the roots."""
@@ -78,7 +91,7 @@ class MerkleTree(Generic[Key]):  # noqa: PLW1641 - a mutable tree must not be ha
     def __copy__(self) -> MerkleTree[Key]:
         """Return a tree that later updates of this one do not change."""
         tree = MerkleTree[Key](())
-        tree._tree, tree._entries = self._tree.copy(), None if self._entries is None else self._entries.copy()
+        tree._applied_tree, tree._entries = self._tree.copy(), None if self._entries is None else self._entries.copy()
         return tree
 
     @property
@@ -155,7 +168,7 @@ class MerkleTree(Generic[Key]):  # noqa: PLW1641 - a mutable tree must not be ha
         """
         entries = self._get_entries()
         parts = check_type("ranges", ranges, tuple[TokenRange, ...])
-        return [entry[3] for part in parts for entry in _select_entries(entries, part)]
+        return [entry[3] for part in parts for entry in entries.select(part)]
 
     def to_bytes(self) -> bytes:
         """Serialize the hashes, without keys or values.
@@ -196,29 +209,40 @@ class MerkleTree(Generic[Key]):  # noqa: PLW1641 - a mutable tree must not be ha
         for _ in range(depth):
             levels.insert(0, levels[0].compute_parent())
         tree = MerkleTree[bytes](())
-        tree._tree, tree._entries = HashTree(depth, levels), None
+        tree._applied_tree, tree._entries = HashTree(depth, levels), None
         return tree
 
-    def _get_entries(self) -> list[_Entry[Key]]:
+    def _get_entries(self) -> SortedEntries[Key]:
         if self._entries is None:
             raise ValueError("a deserialized tree has no keys to list, update or descend to; use one built from pairs")
         return self._entries
 
-    def _find(self, entry: _Entry[Key]) -> slice:
-        """Return the position of the entry's key, as an empty slice if the key is missing."""
-        entries = self._get_entries()
-        start = bisect_left(entries, entry[:2])
-        return slice(start, start + 1 if start < len(entries) and entries[start][1] == entry[1] else start)
+    def _build(self, entries: list[Entry[Key]]) -> None:
+        """Replace the contents of the tree with `entries`, which are sorted."""
+        self._applied_tree = HashTree.build(_build_rows(entries))
+        """The hashes, without the pending changes."""
+        self._entries = SortedEntries(entries, self._applied_tree.depth - 1)
+        self._pending_changes: list[tuple[Entry[Key], int]] = []
+        """The entries that were added, each with the sign 1, and those that were removed, with -1."""
 
-    def _replace(self, span: slice, added: list[_Entry[Key]]) -> None:
-        entries = self._get_entries()
-        rows = _build_rows(entries[span] + added)
-        signs = np.array([-1] * len(entries[span]) + [1] * len(added), np.int8)
-        self._tree.apply_changes(rows.tokens, rows.digests, signs)
-        entries[span] = added
-        # Levels are never removed, or a size that hovers around a threshold would cause a rebuild for each update.
-        if choose_depth(len(entries)) > self._tree.depth:
-            self._tree = HashTree.build(_build_rows(entries))
+    @property
+    def _tree(self) -> HashTree:
+        """The current hashes."""
+        if self._pending_changes:
+            self._apply_pending_changes()
+        return self._applied_tree
+
+    def _record_change(self, entry: Entry[Key], sign: int) -> None:
+        self._pending_changes.append((entry, sign))
+        if len(self._pending_changes) >= _PENDING_CHANGES_MAX:
+            self._apply_pending_changes()
+
+    def _apply_pending_changes(self) -> None:
+        with _pending_lock:
+            rows = _build_rows([entry for entry, _ in self._pending_changes])
+            signs = np.array([sign for _, sign in self._pending_changes], np.int8)
+            self._applied_tree.apply_changes(rows.tokens, rows.digests, signs)
+            self._pending_changes = []
 
     def _hash_children(self, node: TokenRange) -> bytes:
         width = node.last - node.first + 1
@@ -228,7 +252,7 @@ class MerkleTree(Generic[Key]):  # noqa: PLW1641 - a mutable tree must not be ha
         if level < self._tree.depth:
             hashes = self._tree.node_hashes(level + 1, np.arange(FAN_OUT, dtype="u4") + node.first // width * FAN_OUT)
         else:  # Below the leaves, the node's keys form a tree of their own once their common prefix is shifted out.
-            rows = _build_rows(_select_entries(self._get_entries(), node))
+            rows = _build_rows(self._get_entries().select(node))
             tokens = rows.tokens << np.uint64(LEVEL_BITS * level)
             hashes = HashTree.build(RowDigests(tokens, rows.versions, rows.digests), 1).node_hashes(1)
         return hashes.astype("<u8").tobytes()
@@ -240,17 +264,21 @@ def _frame_hashes(nodes: Sequence[TokenRange], hashes: bytes) -> bytes:
     return _HEADER + hashes + xxh3_64_digest(bounds + hashes)
 
 
-def _select_entries(entries: list[_Entry[Key]], part: TokenRange) -> list[_Entry[Key]]:
-    return entries[bisect_left(entries, (part.first,)) : bisect_left(entries, (part.last + 1,))]
-
-
-def _build_rows(entries: list[_Entry[Key]]) -> RowDigests:
+def _build_rows(entries: list[Entry[Key]]) -> RowDigests:
     return RowDigests.from_lists([entry[0] for entry in entries], [0] * len(entries), [entry[2] for entry in entries])
 
 
-def _build_entry(pair: object) -> _Entry[Any]:
+def _check_pair(pair: object) -> tuple[Any, str | bytes]:
     match pair:  # Unpacking would accept a string of two characters as a pair.
-        case (str() | bytes() as key, str() | bytes() as value):
-            key_bytes, value_bytes = [part.encode() if isinstance(part, str) else part for part in (key, value)]
-            return hashing.token_of(key_bytes), key_bytes, hashing.row_digest(key_bytes, 0, False, value_bytes), key
+        case (key, value) if isinstance(key, _STRING_TYPES) and isinstance(value, _STRING_TYPES):
+            return key, value
     raise TypeError(f"each item of pairs must be a (key, value) pair of str or bytes, got {pair!r:.80}")
+
+
+def _build_entry(key: Key, value: str | bytes) -> Entry[Key]:
+    key_bytes = _encode(key)
+    return hashing.token_of(key_bytes), key_bytes, hashing.row_digest(key_bytes, 0, False, _encode(value)), key
+
+
+def _encode(text: str | bytes) -> bytes:
+    return text.encode() if isinstance(text, str) else text

@@ -3,6 +3,12 @@
 from __future__ import annotations
 
 import copy
+import pickle
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from random import Random
 from typing import Any
 from unittest import mock
 
@@ -14,6 +20,7 @@ from xxhash import xxh3_64_digest
 
 from antientropy import MerkleTree, TokenRange, token_of
 from antientropy.core import hashing
+from antientropy.core.merkle import HashTree
 
 TABLES = st.dictionaries(st.binary(max_size=2), st.binary(max_size=1), max_size=6)
 #: A tree gets its second level above 512 keys.
@@ -226,3 +233,51 @@ def test_inconsistent_tree_with_a_valid_checksum_is_rejected() -> None:
     for body in (other_version, hash_without_keys, *wrong_sizes):
         with pytest.raises(ValueError, match="invalid tree"):
             MerkleTree.from_bytes(body + xxh3_64_digest(body))
+
+
+def test_updates_are_hashed_in_batches_of_a_bounded_size() -> None:
+    table = make_table(3000)
+    tree = MerkleTree(table)
+    with mock.patch.object(HashTree, "apply_changes", autospec=True, side_effect=HashTree.apply_changes) as apply:
+        for key in list(table):
+            tree[key] = table[key] = b"changed"
+    assert 1 < apply.call_count < 10
+    assert_matches(tree, table)
+
+
+@pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy, lambda tree: pickle.loads(pickle.dumps(tree))])
+def test_copy_has_the_updates_that_nobody_has_read(clone: Callable[[Any], Any]) -> None:
+    tree = MerkleTree({b"a": b"1"})
+    tree[b"b"] = b"2"
+    for each in clone(tree), tree:
+        assert_matches(each, {b"a": b"1", b"b": b"2"})
+
+
+def test_concurrent_readers_apply_an_update_once() -> None:
+    tree, expected = MerkleTree({b"a": b"1"}), MerkleTree({b"a": b"2"}).root
+    tree[b"a"] = b"2"
+    apply_changes, both_are_applying = HashTree.apply_changes, threading.Barrier(2)
+
+    def apply_together(*arguments: Any) -> None:
+        with suppress(threading.BrokenBarrierError):
+            both_are_applying.wait(0.1)
+        apply_changes(*arguments)
+
+    with mock.patch.object(HashTree, "apply_changes", apply_together), ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(lambda _: tree.root, range(2))) == [expected, expected]
+
+
+def test_keys_of_any_range_are_listed_after_updates() -> None:
+    table, rng = make_table(9000), Random(1)
+    tree = MerkleTree(table)
+    for number in range(300):
+        tree[b"new %d" % number] = table[b"new %d" % number] = b""
+        del tree[b"key %d" % number]
+        del table[b"key %d" % number]
+    keys = sorted(table, key=token_of)
+    tokens = list(map(token_of, keys))
+    for length in 1, 2, 30, 100, 5000:
+        start = rng.randrange(len(keys) - length)
+        first, last = tokens[start], tokens[start + length - 1]
+        assert tree.keys_in([TokenRange(first, last)]) == keys[start : start + length]
+        assert tree.keys_in([TokenRange(first + 1, last + 1)]) == keys[start + 1 : start + length]
