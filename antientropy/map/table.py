@@ -68,7 +68,7 @@ def encode_key(key: str) -> bytes:
     if not isinstance(key, str):
         raise TypeError(f"a key must be a string, got {type(key).__name__}")
     data = key.encode(errors="surrogatepass")
-    _check_limit(f"the key {key[:40]!r} has {len(data):,} bytes", len(data), limits.MAP_KEY_BYTES_MAX)
+    _check_limit("the key {key!r} has {:,} bytes", len(data), limits.MAP_KEY_BYTES_MAX, key)
     return _KEY_PREFIX + data
 
 
@@ -77,14 +77,14 @@ def encode_entries(entries: Mapping[str, Any]) -> dict[bytes, bytes]:
     encoded = {}
     for key, value in entries.items():
         row_key, data = encode_key(key), encode_value(value)
-        size = len(data) - TAG_BYTES
-        _check_limit(f"the value of {key[:40]!r} has {size:,} bytes", size, limits.MAP_VALUE_BYTES_MAX)
+        _check_limit("the value of {key!r} has {:,} bytes", len(data) - TAG_BYTES, limits.MAP_VALUE_BYTES_MAX, key)
         encoded[row_key] = data
     return encoded
 
 
-def _check_limit(problem: str, amount: int, amount_max: int) -> None:
+def _check_limit(template: str, amount: int, amount_max: int, key: str = "") -> None:
     if amount > amount_max:
+        problem = template.format(amount, key=key[:40])
         raise MapError("limit", f"{problem}, but the limit is {amount_max:,}; nothing was written")
 
 
@@ -175,10 +175,11 @@ class MapTable:
                 "cannot write to a map without a file before its member has joined or founded a cluster; nothing was "
                 "written, so try again after the gossiper's wait_joined()",
             )
-        rows = []
+        rows, replaced = [], []
         added_keys = added_bytes = 0
+        clock_version = max(0, int(now_seconds * 1e6))
         for key, value in entries.items():
-            version = max(0, int(now_seconds * 1e6))
+            version = clock_version
             if (previous := self.store.get(key)) is None:
                 added_keys += 1
                 added_bytes += len(key) + len(value)
@@ -188,20 +189,19 @@ class MapTable:
             else:
                 version = max(0 if is_default else version, previous.version + 1)
                 added_bytes += len(value) - len(previous.value)
-            _check_limit(f"a key has reached version {version:,}", version, limits.VERSION_MAX)
+                replaced.append(previous)
+            _check_limit("a key has reached version {:,}", version, limits.VERSION_MAX)
             rows.append(Row(key, version, value, deleted=not value))
         # A map that has exceeded a limit by merging must still accept the writes that do not make it larger.
         key_count, size = self.store.row_count + added_keys, self.store.stored_bytes + added_bytes
         if added_keys:
-            _check_limit(
-                f"the map would have {key_count:,} keys, counting deleted ones", key_count, limits.MAP_KEYS_MAX
-            )
+            _check_limit("the map would have {:,} keys, counting deleted ones", key_count, limits.MAP_KEYS_MAX)
         if added_bytes > 0:
-            _check_limit(f"the map would have {size:,} bytes", size, limits.MAP_BYTES_MAX)
+            _check_limit("the map would have {:,} bytes", size, limits.MAP_BYTES_MAX)
         chunks = list(_encode_chunks(sorted(rows, key=lambda row: row.token)))
         if self._file is not None:
             self._file.save(rows)
-        self._apply(rows)
+        self._replace(replaced, rows)  # By invariant 2, every row wins.
         self._on_write(chunks)
 
     def receive(self, chunks: Iterable[bytes]) -> list[Row]:
@@ -251,15 +251,19 @@ class MapTable:
             previous = winners.get(row.key) or self.store.get(row.key)
             if previous is None or (row != previous and row.wins_over(previous)):
                 winners[row.key] = row
+        self._replace([row for row in map(self.store.get, winners) if row is not None], list(winners.values()))
+        return winners
+
+    def _replace(self, replaced: list[Row], winners: list[Row]) -> None:
+        """Store ``winners``, which have distinct keys. ``replaced`` are the stored rows with those keys."""
         if not winners:
-            return winners
-        entries = [_decode_entry(row) for row in winners.values()]
-        replaced = [row for row in map(self.store.get, winners) if row is not None]
-        self.store.apply(winners.values())
-        self._digest = reduce(xor, (int.from_bytes(row.digest) for row in (*replaced, *winners.values())), self._digest)
-        self.weight += sum(row.version for row in winners.values()) - sum(row.version for row in replaced)
+            return
+        entries = [_decode_entry(row) for row in winners]
+        self.store.apply(winners)
+        self._digest = reduce(xor, (int.from_bytes(row.digest) for row in (*replaced, *winners)), self._digest)
+        self.weight += sum(row.version for row in winners) - sum(row.version for row in replaced)
         changed_keys = []
-        for row, (key, value) in zip(winners.values(), entries, strict=True):
+        for row, (key, value) in zip(winners, entries, strict=True):
             if not row.deleted:
                 self.values[key] = value
                 changed_keys.append(key)
@@ -267,7 +271,6 @@ class MapTable:
                 del self.values[key]
                 changed_keys.append(key)
         self._on_change(changed_keys, self.root)
-        return winners
 
     # --- repair ---
 

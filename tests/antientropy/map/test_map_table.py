@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing
 from itertools import permutations
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -219,3 +220,16 @@ def test_close_releases_the_file(path: Path) -> None:
     with closing(MapTable(file, lambda: True, lambda *_: None, lambda _: None)) as table:
         table.sync_file(may_create=True)
     assert not file.is_open
+
+
+def test_local_write_wins_without_a_comparison_of_digests(open_copy: OpenCopy) -> None:
+    copy = open_copy()
+    copy.set(key=1)
+    with mock.patch.object(Row, "wins_over") as wins_over:
+        copy.set(key=2)
+    assert (copy.values, wins_over.call_count) == ({"key": 2}, 0)
+
+
+def test_limit_names_a_key_that_has_braces() -> None:
+    with pytest.raises(MapError, match=r"'\{0\}\{x\}' has 70,000 bytes"):
+        encode_entries({"{0}{x}": bytes(70_000)})
