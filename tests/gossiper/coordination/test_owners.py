@@ -9,6 +9,7 @@ import pytest
 from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from xxhash import xxh3_64_intdigest
 
 from gossiper.coordination.owners import Candidates
 from gossiper.core.model.events import EndpointView
@@ -67,3 +68,13 @@ def test_keys_are_evenly_distributed() -> None:
     assert len(shares) == 10
     assert min(shares.values()) > 1700
     assert max(shares.values()) < 2300
+
+
+def test_owner_is_the_first_of_the_ranking_even_if_scores_tie(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "gossiper.coordination.owners.xxh3_64_intdigest", lambda data, seed=0: xxh3_64_intdigest(data, seed) % 3
+    )
+    locations = {f"10.0.0.{number}:7000": ("ab"[number % 2], "123"[number % 3]) for number in range(12)}
+    for key in KEYS[:10]:
+        candidates = make_candidates(locations, locations)
+        assert candidates.find_owners(key, 1) == candidates.find_owners(key, 12)[:1]
