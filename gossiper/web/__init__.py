@@ -26,7 +26,7 @@ import json
 import re
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from importlib import resources
 from itertools import starmap
@@ -42,7 +42,8 @@ from gossiper.explain.text import format_explanation
 from gossiper.member.gossiper import AsyncGossiper, Gossiper
 from gossiper.member.protocol.peer_views import collect_views
 from gossiper.member.protocol.reports import job_to_dict
-from gossiper.web.history import INTERNAL_PREFIX, PUBLIC_KEYS, EventHistory
+from gossiper.web.history import EventHistory
+from gossiper.web.members import MemberList
 from gossiper.web.stream import TICK_SECONDS, encode_event, encode_tick, start_stream
 from peerkit import http
 from peerkit.http import RequestGuard, WebListener, respond, serve_metrics
@@ -50,7 +51,7 @@ from peerkit.http import RequestGuard, WebListener, respond, serve_metrics
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
-__all__ = ["WebListener", "WebPage", "page"]
+__all__ = ["GONE_STATUSES", "EndpointView", "Liveness", "WebListener", "WebPage", "page"]
 
 #: How long to wait for further events after a change, because events tend to arrive in bursts.
 _BATCH_DELAY_SECONDS: Final = 0.2
@@ -200,13 +201,14 @@ class WebPage(RequestGuard):
         """Yield server-sent events: all parts of the page, then each part that changes, until the member stops."""
         last_sent: dict[str, str] = {}
         events: list[Any] | None = []
+        members = MemberList(self._node.config.cluster_name, self._node.endpoint, is_private=is_private)
         while events is not None:
-            members = [view for view in self._node.members() if view.status not in GONE_STATUSES]
+            members.update(self._node.members())
             parts = {
-                "members": json.dumps(self._describe_members(members, is_private=is_private)),
+                "members": members.json,
                 "jobs": json.dumps([job_to_dict(report) for report in self._node.jobs()]),
                 "views": self._views_cache.get_json(
-                    max(_VIEWS_REFRESH_SECONDS_MIN, _VIEWS_REFRESH_SECONDS_PER_MEMBER * len(members)),
+                    max(_VIEWS_REFRESH_SECONDS_MIN, _VIEWS_REFRESH_SECONDS_PER_MEMBER * members.count),
                     changed=bool(events),
                 ),
                 "gaps": self._encode_gaps(),
@@ -233,30 +235,6 @@ class WebPage(RequestGuard):
             lambda engine: engine.state.now.monotonic + engine.state.table.local.interval_seconds
         )
         return f"{self._node.endpoint} has stalled." if runner.clock().monotonic > due_at + _STALL_SECONDS else ""
-
-    def _describe_members(self, members: Sequence[EndpointView], *, is_private: bool) -> dict[str, object]:
-        node = self._node
-        return {
-            "cluster": node.config.cluster_name,
-            "observer": node.endpoint,
-            "has_values": is_private,
-            "members": [
-                {
-                    "endpoint": view.endpoint,
-                    "liveness": view.liveness if view.confirmed else Liveness.UNKNOWN,
-                    "status": view.status,
-                    "serving": view.serving,
-                    "reason": view.health_reason,
-                    "generation": view.generation,
-                    "values": {
-                        key: view.metadata[key]
-                        for key in sorted(view.metadata)
-                        if key in PUBLIC_KEYS or (is_private and not key.startswith(INTERNAL_PREFIX))
-                    },
-                }
-                for view in members
-            ],
-        }
 
     def _read_section(self, name: str) -> object:
         return self._node.environment.page_sections.get(name, lambda: None)()
