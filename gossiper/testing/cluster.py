@@ -125,8 +125,10 @@ class ClusterBase(Generic[G]):
         group = gossipers or self.nodes
         endpoints = {node.endpoint for node in group}
         lines: list[str] = []
+        own_views = [view for node in group if (view := node.member(node.endpoint)) is not None]
         for observer in group:
-            alive_endpoints = {view.endpoint for view in observer.members() if view.alive}
+            views = {view.endpoint: view for view in observer.members()}
+            alive_endpoints = {endpoint for endpoint, view in views.items() if view.alive}
             lines += [
                 f"{observer.endpoint} does not consider {missing} alive"
                 for missing in sorted(endpoints - alive_endpoints)
@@ -135,11 +137,12 @@ class ClusterBase(Generic[G]):
                 f"{observer.endpoint} considers {unexpected_endpoint} alive"
                 for unexpected_endpoint in sorted(alive_endpoints - endpoints)
             ]
-            for owner in group:
-                expected, actual = owner.member(owner.endpoint), observer.member(owner.endpoint)
-                if expected is not None and actual is not None and _format_version(actual) != _format_version(expected):
+            for expected in own_views:
+                # members() omits the former address of a member that has moved.
+                actual = views.get(expected.endpoint) or observer.member(expected.endpoint)
+                if actual is not None and _get_version(actual) != _get_version(expected):
                     lines.append(
-                        f"{observer.endpoint} has {owner.endpoint} at {_format_version(actual)}, "
+                        f"{observer.endpoint} has {expected.endpoint} at {_format_version(actual)}, "
                         f"expected {_format_version(expected)}"
                     )
         return lines
@@ -494,6 +497,10 @@ def _list_endpoints(argument: str, side: Side) -> set[str]:
     if not endpoints:
         raise ValueError(f"{argument} must contain at least one node")
     return endpoints
+
+
+def _get_version(view: EndpointView) -> tuple[int, int]:
+    return view.generation, view.states_version
 
 
 def _format_version(view: EndpointView) -> str:

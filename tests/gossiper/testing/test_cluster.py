@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from pages import ROOT, assert_output_matches, find_files, find_sessions
@@ -267,3 +268,15 @@ async def test_cluster_works_in_real_time() -> None:
         assert cluster.clocks == {}
         await cluster.stop(second)
         await cluster.wait_until(lambda: not first.is_alive(second.endpoint), timeout_seconds=20.0)
+
+
+def test_comparison_of_views_looks_up_each_node_once() -> None:
+    async def scenario() -> None:
+        async with MemoryCluster() as cluster:
+            nodes = [await cluster.start_node() for _ in range(4)]
+            await cluster.converged()
+            with mock.patch.object(AsyncGossiper, "member", autospec=True, side_effect=AsyncGossiper.member) as member:
+                assert cluster.differences() == []
+            assert member.call_count == len(nodes)
+
+    run(scenario())
