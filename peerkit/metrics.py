@@ -164,9 +164,10 @@ class Metrics:
             if name.endswith("_total")
         }
         for name, value, labels in self.samples():
-            kind = "counter" if name.endswith("_total") else "gauge"
-            family = families.setdefault(name, Metric(name.removesuffix("_total"), descriptions.get(name, name), kind))
-            family.add_sample(name, dict(labels), value)
+            if name not in families:
+                kind = "counter" if name.endswith("_total") else "gauge"
+                families[name] = Metric(name.removesuffix("_total"), descriptions.get(name, name), kind)
+            families[name].add_sample(name, dict(labels), value)
         for name, family in families.items():
             if not family.samples:
                 family.add_sample(name, {}, 0)
