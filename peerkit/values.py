@@ -11,6 +11,8 @@ _BYTES_TAG: Final = b"b"
 TAG_BYTES: Final = 1
 #: The deepest nesting of lists and dictionaries. A deeper value might be encoded here, but overflow a reader's stack.
 DEPTH_MAX: Final = 64
+#: With these options, ``json.dumps`` would create an encoder for each value.
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
 def encode_value(value: object) -> bytes:
@@ -23,7 +25,7 @@ def encode_value(value: object) -> bytes:
     if isinstance(value, bytes):
         return _BYTES_TAG + value
     _check_structure(value, DEPTH_MAX)
-    text = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+    text = _ENCODER.encode(value)
     return _JSON_TAG + text.encode(errors="surrogatepass")
 
 
@@ -45,9 +47,9 @@ def decode_value(data: bytes) -> Any:
 
 
 def _check_structure(value: object, depth_left: int) -> None:
-    if value is None or isinstance(value, str | int | float):
+    if value is None or isinstance(value, (str, int, float)):
         return
-    if not isinstance(value, list | dict):
+    if not isinstance(value, (list, dict)):
         raise TypeError(
             f"expected bytes, or a value made of dict, list, str, int, float, bool and None, got {type(value).__name__}"
         )
