@@ -180,7 +180,8 @@ class ClusterBase(Generic[G]):
     ) -> tuple[GossipConfig, str]:
         self._check_open()
         _check_node("gossiper", gossiper)
-        config = replace(gossiper.config, **{"random_seed": None, **config_changes})
+        changes: dict[str, Any] = {"random_seed": None, **config_changes}
+        config = replace(gossiper.config, **changes)
         endpoint = expand_port_range(config.listen)[0]
         if "seeds" in config_changes or gossiper.endpoint in self._endpoints_with_own_seeds:
             self._endpoints_with_own_seeds.add(endpoint)

@@ -34,9 +34,6 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qs
 from wsgiref.types import StartResponse, WSGIEnvironment
 
-from gossiper.core.model.application_states import GONE_STATUSES
-from gossiper.core.model.events import EndpointView
-from gossiper.core.model.messages import Liveness
 from gossiper.errors import GossipError, NotRunningError
 from gossiper.explain.text import format_explanation
 from gossiper.member.gossiper import AsyncGossiper, Gossiper
@@ -51,7 +48,7 @@ from peerkit.http import RequestGuard, WebListener, respond, serve_metrics
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
-__all__ = ["GONE_STATUSES", "EndpointView", "Liveness", "WebListener", "WebPage", "page"]
+__all__ = ["WebListener", "WebPage", "page"]
 
 #: How long to wait for further events after a change, because events tend to arrive in bursts.
 _BATCH_DELAY_SECONDS: Final = 0.2
