@@ -48,9 +48,9 @@ async def finish(node: LocalNode, request: pb.FinishRequest) -> AsyncGenerator[p
     owned = node.membership.ranges(keyspace)
     for entry in parse_repaired_ranges(request.repaired, hash_replica_sets(owned)):
         node.history.add_range(keyspace, entry)
-    _, roots = await node.run_in_thread(node.replicas[keyspace].roots, PARTITION_RANGES)
+    counts = await node.run_in_thread(node.replicas[keyspace].count_partition_rows)
     owned_ranges = {part.token_range for part in owned}
-    total = sum(root.count for part, root in zip(PARTITION_RANGES, roots, strict=True) if part not in owned_ranges)
+    total = sum(count for part, count in zip(PARTITION_RANGES, counts, strict=True) if part not in owned_ranges)
     response = (handoff := _Handoff(node, request)).response
     reports = _report_during(node, handoff.run(hashes), lambda: pb.FinishResponse(dropped_count=response.dropped_count))
     try:

@@ -41,6 +41,7 @@ from antientropy.core.rows import Changes, RowBatch, RowDigests
 from antientropy.core.sketch import SketchBank
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import (
+    ALL_TOKENS,
     LEVEL_BITS,
     PARTITION_LEVEL,
     PARTITION_RANGES,
@@ -349,8 +350,16 @@ class BaseReplica(ABC):
     # --- The steps of a repair. A step that enters ``lease`` waits for all sessions, and blocks new ones. ---
 
     @abstractmethod
-    async def prepare(self, lease: Lease, count_rows: Callable[[int], None]) -> None:
-        """Read the rows for a repair that has this replica's turn, or raise ``StoreError``."""
+    async def prepare(
+        self, lease: Lease, count_rows: Callable[[int], None], scope: Sequence[TokenRange] = ALL_TOKENS.ranges
+    ) -> None:
+        """Read the rows in ``scope`` for a repair that has this replica's turn, or raise ``StoreError``."""
+
+    def _check_scope(self, ranges: Sequence[TokenRange]) -> None:  # noqa: B027 - a row store indexes all rows
+        """Raise ``StoreError`` if :meth:`prepare` has skipped tokens of ``ranges``.
+
+        A caller of the index must hold ``_index_lock``, so that no later scan can install its index after the check.
+        """
 
     @abstractmethod
     async def check(self, lease: Lease, count_rows: Callable[[int], None]) -> None:
@@ -457,6 +466,7 @@ class BaseReplica(ABC):
         query = RootsQuery(ranges, purge_watermarks)
         self._ensure_ready()
         with self._index_lock:
+            self._check_scope(ranges)
             index = self._apply_log(self._drain_log())
             edges, expiry_version = index.find_cut_leaves(query), index.find_expiry_version(query)
             if not edges and not expiry_version:
@@ -464,6 +474,10 @@ class BaseReplica(ABC):
             with closing(self._open_reader()) as reader:
                 tombstones = reader.tombstones(expiry_version) if expiry_version else ()
                 return index.epoch, index.compute_roots(query, reader.digests(edges), tombstones)
+
+    def count_partition_rows(self) -> list[int]:
+        """Return the number of rows in each partition, even outside the scope of a scan, or raise ``StoreError``."""
+        return [root.count for root in self.roots(PARTITION_RANGES)[1]]
 
     def snapshot(self, tokens: TokenSet, purge_watermarks: NDArray[np.uint64] | None = None) -> ReplicaSnapshot:
         """Take a consistent snapshot of the rows and the index of a token set.
@@ -482,6 +496,7 @@ class BaseReplica(ABC):
         undo_log = UndoLog(tokens, self.store)
         try:
             with self._index_lock:
+                self._check_scope(tokens.ranges)
                 reader = self._open_reader(undo_log)
                 try:
                     index = self._get_index().copy_tokens(tokens)
@@ -745,7 +760,7 @@ class Replica(BaseReplica):
         count_rows(changed_count)
         return changed_count
 
-    async def prepare(self, lease: Lease, count_rows: Callable[[int], None]) -> None:  # noqa: ARG002 - it always fails
+    async def prepare(self, lease: Lease, count_rows: Callable[[int], None], scope: Sequence[TokenRange] = ()) -> None:  # noqa: ARG002 - it always fails
         """Raise ``StoreError``, because the keys of an application's store have another encoding."""
         raise StoreError("this keyspace has a row store here, which cannot be repaired with an application's store")
 

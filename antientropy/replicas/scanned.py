@@ -10,7 +10,7 @@ from typing import Final, cast
 from antientropy.core.copies import MergeCounts
 from antientropy.core.rows import RowBatch
 from antientropy.core.skipped_rows import SkippedRows
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import ALL_TOKENS, TokenRange, are_within
 from antientropy.errors import StoreError
 from antientropy.limits import CHUNK_TOKENS_PUSHED_TO_APPLICATION
 from antientropy.replicas.application import StoreAdapter, decode_field
@@ -61,18 +61,28 @@ class ScannedReplica(BaseReplica):
         super().close()
         self.store.replace_copy(None)
 
-    async def prepare(self, lease: Lease, count_rows: Callable[[int], None]) -> None:
-        """Replace the copy and the index with the application's current rows."""
+    async def prepare(
+        self, lease: Lease, count_rows: Callable[[int], None], scope: Sequence[TokenRange] = ALL_TOKENS.ranges
+    ) -> None:
+        """Replace the copy and the index with the application's current rows in ``scope``."""
         async with lease:
             await self._install_in_worker(None)  # Two copies would take twice the memory and disk.
             await self.identify()
             self._scanned_id = self.store_id
-            spool = await self.store.copy_rows(count_rows)
+            spool = await self.store.copy_rows(count_rows, scope)
             try:
                 await self._install_in_worker(spool)
             except BaseException:
                 spool.close()
                 raise
+
+    def _check_scope(self, ranges: Sequence[TokenRange]) -> None:
+        if not are_within(ranges, self.store.scope):
+            raise StoreError(NOT_SCANNED_MESSAGE)
+
+    def count_partition_rows(self) -> list[int]:
+        """Return the number of rows in each partition, including those that the scan has not copied."""
+        return self.store.count_partition_rows()
 
     async def check(self, lease: Lease, count_rows: Callable[[int], None]) -> None:
         """Raise ``StoreError`` unless the application's store shows that its ``merge`` has worked."""
@@ -85,6 +95,7 @@ class ScannedReplica(BaseReplica):
 
     def list_scanned_tokens(self, token_range: TokenRange) -> list[int]:
         """Return the ascending tokens of the rows of a range."""
+        self._check_scope([token_range])
         return sorted({token for part in self.store.read().digests([token_range]) for token in part.tokens.tolist()})
 
     async def keep(self, tokens: Sequence[int], *, writes_all: bool) -> bool:

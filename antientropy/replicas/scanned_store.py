@@ -30,10 +30,11 @@ from numpy.typing import ArrayLike, NDArray
 from antientropy.core.copies import MergeCounts, add_tokens
 from antientropy.core.rows import Changes, RowBatch
 from antientropy.core.skipped_rows import SkippedRows
+from antientropy.core.tokens import ALL_TOKENS, TokenRange
 from antientropy.errors import ScanError, StoreError
 from antientropy.limits import CHUNK_BYTES_MAX
 from antientropy.replicas.application import LOG_HINT, StoreAdapter, decode_field
-from antientropy.replicas.spool import Columns, Entries, Spool, SpoolReader, to_digests
+from antientropy.replicas.spool import Columns, Entries, Spool, SpoolReader, select_rows, to_digests
 from antientropy.stores.source import iter_batches
 from antientropy.stores.threads import run_blocking
 from peerkit.logs import get_logger
@@ -76,18 +77,21 @@ class _MergeCheck:
         return self._key_hashes.compress(~self._is_seen & (self._merged[:, 2] != hash(b"")))
 
     def add(self, rows: Columns) -> None:
-        keys, versions, values = rows
-        scanned = _compute_fingerprints(keys, versions, values)
-        positions = self._key_hashes.searchsorted(scanned[:, 0])
-        merged = self._merged.take(positions, axis=0, mode="clip")
-        is_merged, has_same_version, has_same_value = (scanned == merged).T
+        key_hashes = _hash_each(rows[0])
+        positions = self._key_hashes.searchsorted(key_hashes)
+        is_merged = self._key_hashes.take(positions, mode="clip") == key_hashes
+        if not is_merged.any():
+            return
+        (keys, versions, values), positions = select_rows(rows, is_merged), positions[is_merged]
+        scanned, merged = _compute_fingerprints(keys, versions, values), self._merged[positions]
+        _, has_same_version, has_same_value = (scanned == merged).T
         is_later, is_unchanged = scanned[:, 1] > merged[:, 1], has_same_version & has_same_value
-        self._is_seen[positions[is_merged]] = True
-        self._is_outdated[positions[is_merged & ~is_later & ~has_same_version]] = True
+        self._is_seen[positions] = True
+        self._is_outdated[positions[~is_later & ~has_same_version]] = True
         # Another value shows a later write. The same value with a new version is what a trigger leaves.
-        self._is_replaced[positions[is_merged & is_later & ~has_same_value]] = True
-        self._is_unchanged[positions[is_merged & is_unchanged]] = True
-        if len(wrong := np.flatnonzero(is_merged & ~is_later & ~is_unchanged)):
+        self._is_replaced[positions[is_later & ~has_same_value]] = True
+        self._is_unchanged[positions[is_unchanged]] = True
+        if len(wrong := np.flatnonzero(~is_later & ~is_unchanged)):
             self._is_wrong[positions[wrong]], self._wrong_key = True, keys[wrong[-1]]
 
     def describe_problem(self, *, needs_all: bool) -> str:
@@ -111,8 +115,11 @@ class _MergeCheck:
 def _compute_fingerprints(keys: list[bytes], versions: ArrayLike, values: list[bytes]) -> NDArray[np.uint64]:
     """Return a hash of the key, the version and a hash of the value of each row. Shape (n, 3)."""
     # The token would not do, because keys that share one would fail every check.
-    key_hashes, value_hashes = (np.fromiter(map(hash, column), np.int64).view(np.uint64) for column in (keys, values))
-    return np.column_stack((key_hashes, np.asarray(versions, np.uint64), value_hashes))
+    return np.column_stack((_hash_each(keys), np.asarray(versions, np.uint64), _hash_each(values)))
+
+
+def _hash_each(fields: list[bytes]) -> NDArray[np.uint64]:
+    return np.fromiter(map(hash, fields), np.int64, len(fields)).view(np.uint64)
 
 
 def _sort_by_key(rows: RowBatch, positions: Sequence[int]) -> list[int]:
@@ -160,9 +167,11 @@ class ScannedStore:
 
     # --- scanning ---
 
-    async def copy_rows(self, count_rows: Callable[[int], None]) -> Spool:
-        """Scan the application's store into a new copy for :meth:`replace_copy`, or raise ``StoreError``."""
-        spool = Spool()
+    async def copy_rows(
+        self, count_rows: Callable[[int], None], scope: Sequence[TokenRange] = ALL_TOKENS.ranges
+    ) -> Spool:
+        """Scan the rows in ``scope`` into a new copy for :meth:`replace_copy`, or raise ``StoreError``."""
+        spool = Spool(scope)
         try:
             await self._application.scan(spool.add, count_rows)
             duplicate_key = await run_blocking(spool.sort)
@@ -350,6 +359,17 @@ class ScannedStore:
             reader = SpoolReader(self._get_spool())
             on_open()
             return reader
+
+    @property
+    def scope(self) -> Sequence[TokenRange]:
+        """The ranges whose rows the copy has."""
+        spool = self._spool
+        return () if spool is None else spool.scope
+
+    def count_partition_rows(self) -> list[int]:
+        """Return the number of rows in each partition, whether or not they were copied, or raise ``StoreError``."""
+        with self._lock:
+            return self._get_spool().count_partition_rows()
 
     @property
     def row_count(self) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import chain, count, pairwise, repeat, starmap
+from itertools import chain, compress, count, pairwise, repeat, starmap
 from operator import not_
 from tempfile import TemporaryFile, gettempdir
 from typing import Final
@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from antientropy.core import hashing
 from antientropy.core.rows import RowBatch, RowDigests
-from antientropy.core.tokens import TOKEN_BITS, TokenRange
+from antientropy.core.tokens import ALL_TOKENS, PARTITIONS, TOKEN_BITS, TokenRange, mark_tokens, partition_of
 from antientropy.errors import StoreError
 from antientropy.limits import COPY_BATCH_BYTES
 from peerkit import system
@@ -68,15 +68,26 @@ def to_digests(entries: Entries) -> RowDigests:
     return RowDigests(entries[:, _TOKEN], entries[:, _VERSION], entries[:, _DIGEST])
 
 
+def select_rows(rows: Columns, is_selected: NDArray[np.bool_]) -> Columns:
+    """Return the rows that a mask of shape (n,) selects."""
+    (keys, versions, values), flags = rows, is_selected.tolist()
+    return [*compress(keys, flags)], [*compress(versions, flags)], [*compress(values, flags)]
+
+
 class Spool:
     """The file and the entries. Only one thread may write at a time, and all methods raise ``StoreError``.
+
+    Args:
+        scope: The ascending, disjoint ranges whose rows :meth:`add` stores. It only counts the others.
 
     Attributes:
         parts: The entries. A write replaces an array and never changes one, so a copy of the list is a snapshot.
         sorted_bytes: The size of the first rows. Those of :meth:`put` follow them in the file.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, scope: Sequence[TokenRange]) -> None:
+        self.scope: Final = tuple(scope)
+        self._skipped_counts = np.zeros(PARTITIONS, np.int64)
         self.parts: list[Entries] = []
         self.size_bytes = self.sorted_bytes = 0
         self._unsorted = bytearray()
@@ -92,8 +103,14 @@ class Spool:
 
     def add(self, rows: Columns) -> None:
         """Store some of the first rows, which may be in any order. Call :meth:`sort` after the last."""
+        tokens = np.fromiter(map(hashing.token_of, rows[0]), np.uint64, len(rows[0]))
+        if self.scope != ALL_TOKENS.ranges:
+            is_inside = mark_tokens(tokens, self.scope)
+            self._skipped_counts += np.bincount(partition_of(tokens[~is_inside]), minlength=PARTITIONS)
+            if not is_inside.any():
+                return
+            rows, tokens = select_rows(rows, is_inside), tokens[is_inside]
         keys, versions, values = rows[0], np.array(rows[1], np.uint64), rows[2]
-        tokens = np.fromiter(map(hashing.token_of, keys), np.uint64)
         digests = hashing.row_digests(keys, versions, np.fromiter(map(not_, values), np.bool_), values)
         self._unsorted += self._append(RowBatch(keys, values, RowDigests(tokens, versions, digests))).tobytes()
 
@@ -114,6 +131,11 @@ class Spool:
                 return key
             keys.add(key)
         return None
+
+    def count_partition_rows(self) -> list[int]:
+        """Return the number of rows in each partition, including those outside the scope."""
+        stored_counts = np.fromiter(map(len, self.parts), np.int64).reshape(PARTITIONS, -1).sum(axis=1)
+        return list((stored_counts + self._skipped_counts).tolist())
 
     def put(self, rows: RowBatch, replaced: Entries) -> None:
         """Store rows unconditionally. ``replaced`` has the entries that are stored for their keys."""

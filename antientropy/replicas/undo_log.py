@@ -13,10 +13,9 @@ from contextlib import closing
 from typing import Final
 
 import numpy as np
-from numpy.typing import NDArray
 
 from antientropy.core.rows import Changes, RowDigests
-from antientropy.core.tokens import TokenRange, TokenSet
+from antientropy.core.tokens import TokenRange, TokenSet, mark_tokens
 from antientropy.errors import StoreClosedError
 from antientropy.limits import PENDING_CHANGES_MAX, SNAPSHOT_CHANGES_MAX
 from antientropy.stores.source import RowSource
@@ -82,7 +81,7 @@ class UndoLog:
         with closing(self._store.read(lambda: log.extend(self._copy()))) as reader:
             self._check_open()
             changes = Changes.concatenate(log)
-            undo = _sum_changes(changes.take(_is_in_ranges(changes.tokens, ranges)), negate=True)
+            undo = _sum_changes(changes.take(mark_tokens(changes.tokens, ranges)), negate=True)
             for part in reader.digests(ranges):
                 # An added row is undone in the chunk that contains it, and a removed row in the first chunk after it.
                 is_due = (undo.signs > 0) & (undo.tokens <= part.tokens[-1])
@@ -109,15 +108,6 @@ class UndoLog:
             self.close(INTERRUPTED_MESSAGE)
         if self._closed_reason:
             raise StoreClosedError(self._closed_reason)
-
-
-def _is_in_ranges(tokens: NDArray[np.uint64], ranges: Sequence[TokenRange]) -> NDArray[np.bool_]:
-    if not len(tokens):
-        return np.zeros(0, np.bool_)
-    firsts = np.array([part.first for part in ranges], np.uint64)
-    lasts = np.array([part.last for part in ranges], np.uint64)
-    is_inside: NDArray[np.bool_] = firsts.searchsorted(tokens, "right") > lasts.searchsorted(tokens, "left")
-    return is_inside
 
 
 def _sum_changes(changes: Changes, *, negate: bool = False) -> Changes:

@@ -66,6 +66,7 @@ class ScanRequest(_message.Message):
     HELD_TURN_FIELD_NUMBER: _builtins.int
     CALLEE_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
+    CUTS_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     scan: _builtins.int
     """The ID of the scan. Repeating the request renews the scan's lease, without which its copy of the rows is deleted."""
@@ -81,6 +82,12 @@ class ScanRequest(_message.Message):
     """
     cluster: _builtins.int
     """The CRC-32 of the name of the caller's cluster, or 0 if it has none. A node of another cluster rejects the request."""
+    @_builtins.property
+    def cuts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The ascending tokens at which the scan alternately stops and resumes copying rows, encoded like the versions in
+        ValidateRequest. It starts by copying, so without any, it copies all rows. A check ignores this.
+        """
+
     def __init__(
         self,
         *,
@@ -91,10 +98,11 @@ class ScanRequest(_message.Message):
         held_turn: _builtins.int = ...,
         callee: _builtins.int = ...,
         cluster: _builtins.int = ...,
+        cuts: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["callee", b"callee", "cluster", b"cluster", "held_turn", b"held_turn", "is_check", b"is_check", "keyspace", b"keyspace", "scan", b"scan", "turn_for", b"turn_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["callee", b"callee", "cluster", b"cluster", "cuts", b"cuts", "held_turn", b"held_turn", "is_check", b"is_check", "keyspace", b"keyspace", "scan", b"scan", "turn_for", b"turn_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

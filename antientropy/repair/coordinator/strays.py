@@ -90,9 +90,9 @@ def check_key_types(key_types: Mapping[str, str]) -> None:
 
 async def select_own_strays(context: RepairContext) -> list[SelectedRange]:
     """Return the ranges of the repair together with those in which the scan has found stray rows on this node."""
-    _, roots = await context.run_in_thread(context.replica.roots, PARTITION_RANGES)
+    counts = await context.run_in_thread(context.replica.count_partition_rows)
     selected = merge_ranges(selection.token_range for selection in context.outcome.ranges)
-    others = [n for n, root in enumerate(roots) if root.count and not clip_ranges(selected, PARTITION_RANGES[n])]
+    others = [n for n, count in enumerate(counts) if count and not clip_ranges(selected, PARTITION_RANGES[n])]
     strays = context.node.membership.select_strays(context.keyspace, context.options, others)
     return sorted([*context.outcome.ranges, *strays], key=lambda selection: selection.token_range)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -12,7 +12,7 @@ import pytest
 from commands import run_nodetool
 from replicated_dicts import HOUR, SlowStore, Store, attach_all, count_scans, fail, in_cluster, number_rows
 
-from antientropy import AsyncReplicator, StoreError
+from antientropy import AsyncReplicator, StoreError, TokenRange
 from antientropy.replicas.spool import Spool
 from antientropy.replicator import handover, pushes
 from antientropy.replicator.calls import TakeOverReply, request_take_over
@@ -626,9 +626,9 @@ def test_scan_deletes_the_previous_copy_first(monkeypatch: pytest.MonkeyPatch) -
     spools: list[Spool] = []
     create = Spool.__init__
 
-    def check_and_create(spool: Spool) -> None:
+    def check_and_create(spool: Spool, scope: Sequence[TokenRange]) -> None:
         assert all(other._file.closed for other in spools)
-        create(spool)
+        create(spool, scope)
         spools.append(spool)
 
     @in_cluster
