@@ -19,6 +19,7 @@ import reprlib
 from collections.abc import AsyncIterable, Awaitable, Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from functools import partial
+from operator import itemgetter
 from typing import Any, Final
 
 from antientropy import limits
@@ -272,7 +273,7 @@ class StoreAdapter:
             with closing(_iterate(open_rows)) as rows:
                 for batch in _encode_batches(rows, count_rows):
                     if self.key_type is not None:
-                        first_bytes.update(key[0] for key in batch[0])
+                        first_bytes.update(map(itemgetter(0), batch[0]))
                     handle_batch(batch)
 
         while _running_drops and (self._get_endpoint(), self.keyspace) in _running_drops:

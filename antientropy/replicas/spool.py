@@ -9,8 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import chain, compress, count, pairwise, repeat, starmap
-from operator import not_
+from itertools import compress, count, pairwise, repeat, starmap
 from tempfile import TemporaryFile, gettempdir
 from typing import Final
 
@@ -19,18 +18,26 @@ from numpy.typing import NDArray
 
 from antientropy.core import hashing
 from antientropy.core.rows import RowBatch, RowDigests
-from antientropy.core.tokens import ALL_TOKENS, PARTITIONS, TOKEN_BITS, TokenRange, mark_tokens, partition_of
+from antientropy.core.tokens import (
+    ALL_TOKENS,
+    PARTITIONS,
+    TOKEN_BITS,
+    TokenRange,
+    argsort_tokens,
+    mark_tokens,
+    partition_of,
+)
 from antientropy.errors import StoreError
-from antientropy.limits import COPY_BATCH_BYTES
+from antientropy.limits import COPY_BATCH_BYTES, DIGESTS_PER_CHUNK_MAX
 from peerkit import system
 
 #: The entries are split by the first bits of their tokens, so that a write copies only a small part of them.
 _PART_BITS: Final = 10
 _PART_SHIFT: Final = TOKEN_BITS - _PART_BITS
-#: The number of parts whose digests are listed together, because a step per part would cost more than its rows.
-_PARTS_PER_CHUNK: Final = 16
 _ENTRY_COLUMNS: Final = 7
 _TOKEN, _VERSION, _DIGEST, _OFFSET, _KEY_SIZE, _VALUE_SIZE = 0, 1, slice(2, 4), 4, 5, 6
+#: The columns that a sort moves in one step. Single ones would take twice the time, and all at once twice the memory.
+_SORTED_TOGETHER: Final = slice(0, 2), slice(2, 4), slice(4, 7)
 
 Entries = NDArray[np.uint64]
 """Shape (n, 7)."""
@@ -110,17 +117,19 @@ class Spool:
             if not is_inside.any():
                 return
             rows, tokens = select_rows(rows, is_inside), tokens[is_inside]
-        keys, versions, values = rows[0], np.array(rows[1], np.uint64), rows[2]
-        digests = hashing.row_digests(keys, versions, np.fromiter(map(not_, values), np.bool_), values)
-        self._unsorted += self._append(RowBatch(keys, values, RowDigests(tokens, versions, digests))).tobytes()
+        keys, versions, values = rows[0], np.fromiter(rows[1], np.uint64, len(tokens)), rows[2]
+        locations = self._append(keys, values)
+        digests = hashing.row_digests(keys, versions, locations[-1] == 0, values)
+        self._unsorted += np.column_stack((tokens, versions, digests, *locations)).tobytes()
 
     def sort(self) -> bytes | None:
         """Make the added rows readable. Return a key that occurs twice, if there is one."""
         entries, self._unsorted = np.frombuffer(self._unsorted, np.uint64).reshape(-1, _ENTRY_COLUMNS), bytearray()
         self.sorted_bytes = self.size_bytes
-        order = np.argsort(entries[:, _TOKEN])
-        for column in entries.T:
-            column[:] = column[order]
+        order = argsort_tokens(entries[:, _TOKEN])
+        for columns in _SORTED_TOGETHER:
+            fields = entries[:, columns].view(f"V{entries[:, columns].shape[1] * entries.itemsize}")[:, 0]
+            fields[:] = fields[order]
         del order
         tokens = entries[:, _TOKEN]
         boundaries = np.arange(1, 1 << _PART_BITS, dtype=np.uint64) << np.uint64(_PART_SHIFT)
@@ -139,7 +148,8 @@ class Spool:
 
     def put(self, rows: RowBatch, replaced: Entries) -> None:
         """Store rows unconditionally. ``replaced`` has the entries that are stored for their keys."""
-        entries = self._append(rows)
+        tokens, versions, digests = rows.headers.tokens, rows.headers.versions, rows.headers.digests
+        entries = np.column_stack((tokens, versions, digests, *self._append(rows.keys, rows.values)))
         for number, where in _split_by_part(replaced[:, _TOKEN]):
             part = self.parts[number]
             is_replaced = np.isin(part[:, _OFFSET], replaced[where, _OFFSET], assume_unique=True, kind="sort")
@@ -170,17 +180,19 @@ class Spool:
         with _translate_errors(), self._file_lock:
             return system.read_ranges(self._file.fileno(), sizes.tolist(), offsets.tolist())
 
-    def _append(self, rows: RowBatch) -> Entries:
-        keys, values, headers = rows.keys, rows.values, rows.headers
-        key_sizes, value_sizes = np.fromiter(map(len, keys), np.uint64), np.fromiter(map(len, values), np.uint64)
+    def _append(self, keys: list[bytes], values: list[bytes]) -> tuple[NDArray[np.uint64], ...]:
+        """Write rows to the file, and return their offsets, the sizes of their keys and those of their values."""
+        fields = keys + values
+        key_sizes, value_sizes = np.fromiter(map(len, fields), np.uint64, len(fields)).reshape(2, -1)
         sizes = key_sizes + value_sizes
         offsets = np.uint64(self.size_bytes) + sizes.cumsum() - sizes
-        data = b"".join(chain.from_iterable(zip(keys, values, strict=True)))
+        fields[::2], fields[1::2] = keys, values
+        data = b"".join(fields)
         with _translate_errors(), self._file_lock:
             while data:  # A full disk causes a short write before it causes an error.
                 written_bytes = system.write_at(self._file.fileno(), data, self.size_bytes)
                 data, self.size_bytes = data[written_bytes:], self.size_bytes + written_bytes
-        return np.column_stack((headers.tokens, headers.versions, headers.digests, offsets, key_sizes, value_sizes))
+        return offsets, key_sizes, value_sizes
 
 
 class SpoolReader:
@@ -193,15 +205,17 @@ class SpoolReader:
         """Yield the digests of the rows in ``ranges``, without reading the file."""
         firsts = np.array([token_range.first for token_range in ranges], np.uint64)
         lasts = np.array([token_range.last for token_range in ranges], np.uint64)
-        for start in range(0, len(self._parts), _PARTS_PER_CHUNK):
-            end = start + _PARTS_PER_CHUNK
+        # Several parts are listed together, because a step per part would cost more than its rows.
+        step = max(1, DIGESTS_PER_CHUNK_MAX * len(self._parts) // max(1, sum(map(len, self._parts))))
+        for start in range(0, len(self._parts), step):
+            end = min(start + step, len(self._parts))
             first, last = np.uint64(start << _PART_SHIFT), np.uint64((end << _PART_SHIFT) - 1)
             # A range overlaps a span of tokens if more ranges start by its end than end before its start.
             if firsts.searchsorted(last, "right") > lasts.searchsorted(first):
                 part = np.concatenate(self._parts[start:end])
                 is_inside = firsts.searchsorted(part[:, _TOKEN], "right") > lasts.searchsorted(part[:, _TOKEN])
                 if is_inside.any():
-                    yield to_digests(part.compress(is_inside, axis=0))
+                    yield to_digests(part if is_inside.all() else part.compress(is_inside, axis=0))
 
     def tombstones(self, before_version: int) -> Iterator[RowDigests]:  # noqa: ARG002 - none is listed
         """Yield no tombstone, because a copy is never purged."""

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from antientropy.core.tokens import PARTITION_RANGES, TOKEN_MAX, TokenRange, TokenSet
+from antientropy.core.tokens import PARTITION_RANGES, TOKEN_MAX, TokenRange, TokenSet, argsort_tokens
 
 partition_sets = st.sets(st.integers(0, 255), min_size=1, max_size=40)
 
@@ -37,3 +37,10 @@ def test_token_set_rejects_ranges_that_are_out_of_order_or_cut_a_partition_at_a_
 ) -> None:
     with pytest.raises(ValueError, match="token set"):
         TokenSet(ranges)
+
+
+@pytest.mark.parametrize("count", [0, 3, 512, 5_000])
+@pytest.mark.parametrize("token_max", [7, 2**20, TOKEN_MAX])
+def test_tokens_are_sorted_stably_even_if_only_their_lowest_bits_differ(count: int, token_max: int) -> None:
+    tokens = np.random.default_rng(count).integers(0, token_max, count, np.uint64, endpoint=True)
+    assert argsort_tokens(tokens).tolist() == tokens.argsort(kind="stable").tolist()
