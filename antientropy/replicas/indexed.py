@@ -302,6 +302,8 @@ class BaseReplica(ABC):
     """Whether the replica serves one repair at a time, from its :meth:`prepare` to its :meth:`check`."""
     rejects_conflicts: ClassVar[bool] = False
     """Whether the replica reports another value with the same version, instead of breaking the tie."""
+    sketched_rows_min: ClassVar[int] = 0
+    """The number of rows from which a new index has sketches. A smaller one gets them with its first snapshot."""
 
     def __init__(self, store: RowSource, metadata_store: RowStore, tree_depth: int | None = None) -> None:
         self.store = store
@@ -499,7 +501,9 @@ class BaseReplica(ABC):
                 self._check_scope(tokens.ranges)
                 reader = self._open_reader(undo_log)
                 try:
-                    index = self._get_index().copy_tokens(tokens)
+                    if not (live_index := self._get_index()).has_sketches:
+                        live_index.build_sketches(reader.digests(ALL_TOKENS.ranges))
+                    index = live_index.copy_tokens(tokens)
                 except BaseException:
                     reader.close()
                     raise
@@ -644,7 +648,9 @@ class BaseReplica(ABC):
     def _build_index(self, epoch: int, depth: int | None) -> None:
         """Build a new index from all rows and install it. Writes and the old index remain available meanwhile."""
         row_count, interruptions = max(self.store.row_count, self._expected_count), self.store.interrupted_write_count
-        index = LiveIndex(choose_depth(row_count) if depth is None else depth, epoch)
+        depth = choose_depth(row_count) if depth is None else depth
+        had_sketches = (old_index := self._index) is not None and old_index.has_sketches
+        index = LiveIndex(depth, epoch, has_sketches=had_sketches or row_count >= self.sketched_rows_min)
         self._swap_build_log([])
         try:
             index_all_rows(self.store, index, lambda: self._swap_build_log([]), self._report_progress)

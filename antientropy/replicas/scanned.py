@@ -37,6 +37,9 @@ class ScannedReplica(BaseReplica):
     takes_turns = rejects_conflicts = True
     window_rows_max = WINDOW_ROWS
     tokens_per_pushed_chunk = CHUNK_TOKENS_PUSHED_TO_APPLICATION
+    # Equal replicas take no snapshot, and so need no sketches. This many rows take about a second to sketch, and a peer
+    # must do that within the deadline of one call.
+    sketched_rows_min = 4_000_000
     store: ScannedStore
 
     def __init__(self, application: StoreAdapter, *, needs_all: bool = True, store_id: str = "") -> None:
