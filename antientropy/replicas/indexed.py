@@ -160,6 +160,11 @@ class ReplicaSnapshot:
             if len(live_rows):
                 yield live_rows
 
+    def digests_at(self, tokens: NDArray[np.uint64]) -> RowDigests:
+        """Return the digests of the snapshot's rows at the ascending, distinct ``tokens``, or raise ``StoreError``."""
+        rows = self._undo_log.read_digests_at(tokens[self.tokens.contains_each(tokens)])
+        return rows.take(~find_expired(rows, self.purge_watermarks))
+
     def close(self) -> None:
         """Stop recording changes. This method is idempotent."""
         self._undo_log.close()

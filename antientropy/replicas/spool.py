@@ -29,6 +29,7 @@ from antientropy.core.tokens import (
 )
 from antientropy.errors import StoreError
 from antientropy.limits import COPY_BATCH_BYTES, DIGESTS_PER_CHUNK_MAX
+from antientropy.stores.source import RowReader
 from peerkit import system
 
 #: The entries are split by the first bits of their tokens, so that a write copies only a small part of them.
@@ -195,7 +196,7 @@ class Spool:
         return offsets, key_sizes, value_sizes
 
 
-class SpoolReader:
+class SpoolReader(RowReader):
     """A snapshot of a spool."""
 
     def __init__(self, spool: Spool) -> None:

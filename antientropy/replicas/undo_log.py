@@ -8,17 +8,18 @@ reports take 33 bytes each, and undoing them on the current digests gives the sa
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from typing import Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from antientropy.core.rows import Changes, RowDigests
 from antientropy.core.tokens import TokenRange, TokenSet, mark_tokens
 from antientropy.errors import StoreClosedError
 from antientropy.limits import PENDING_CHANGES_MAX, SNAPSHOT_CHANGES_MAX
-from antientropy.stores.source import RowSource
+from antientropy.stores.source import RowReader, RowSource
 
 INTERRUPTED_MESSAGE: Final = "a write to the store was interrupted during this repair; run the repair again"
 
@@ -77,12 +78,25 @@ class UndoLog:
         Raises:
             StoreClosedError: The log or the store has been closed, or the log may have missed a write.
         """
+        yield from self._read(lambda reader: reader.digests(ranges), lambda tokens: mark_tokens(tokens, ranges))
+
+    def read_digests_at(self, tokens: NDArray[np.uint64]) -> RowDigests:
+        """Return the digests that the store had at the ascending, distinct ``tokens``, or raise ``StoreError``."""
+        parts = self._read(lambda reader: reader.digests_at(tokens.tolist()), lambda changed: np.isin(changed, tokens))
+        return RowDigests.concatenate([*parts])
+
+    def _read(
+        self,
+        read: Callable[[RowReader], Iterator[RowDigests]],
+        select: Callable[[NDArray[np.uint64]], NDArray[np.bool_]],
+    ) -> Iterator[RowDigests]:
+        """Yield the chunks of ``read`` as they were when the log started. ``select`` marks the tokens that it reads."""
         log: list[Changes] = []
         with closing(self._store.read(lambda: log.extend(self._copy()))) as reader:
             self._check_open()
             changes = Changes.concatenate(log)
-            undo = _sum_changes(changes.take(mark_tokens(changes.tokens, ranges)), negate=True)
-            for part in reader.digests(ranges):
+            undo = _sum_changes(changes.take(select(changes.tokens)), negate=True)
+            for part in read(reader):
                 # An added row is undone in the chunk that contains it, and a removed row in the first chunk after it.
                 is_due = (undo.signs > 0) & (undo.tokens <= part.tokens[-1])
                 is_due |= (undo.signs < 0) & (undo.tokens >= part.tokens[0]) & (undo.tokens <= part.tokens[-1])
