@@ -2,7 +2,8 @@
 
 The store reports each change under its write lock (see :meth:`~antientropy.stores.base.RowStore.subscribe`), and the
 listener appends it to a log. The log is applied to the index when the index is next used, or when the log is full.
-Applying a thousand changes delays the writer that filled the log by one or two milliseconds.
+Applying a thousand changes delays the writer that filled the log by one or two milliseconds. A repair
+applies the changes of a whole chunk itself, which is cheaper per row and happens outside the store's lock.
 
 Locks are acquired in this order: ``_index_lock`` (held while the index is read, changed or replaced), the store's own
 lock, and ``_log_lock`` (which protects the logs). The listener runs under the store's lock, so it never blocks on
@@ -326,7 +327,9 @@ class BaseReplica(ABC):
         self._build_log: list[Changes] | None = None
         """The changes made during an index build, or None if no build is running."""
         self._pending_count = 0
-        """The number of row changes in ``_log``."""
+        """The number of row changes in ``_log``, except for those that a repair is about to apply."""
+        self._repairing_threads: set[int] = set()
+        """The threads that are storing a chunk of a repair, and that flush the log afterward."""
         self._worker = ThreadPoolExecutor(1, "antientropy index")
         self._is_growing = False
         self._expected_count = 0
@@ -595,7 +598,8 @@ class BaseReplica(ABC):
             self._log.append(changes)
             for undo_log in self._undo_logs:
                 undo_log.record(changes)
-            self._pending_count += len(changes)
+            if threading.get_ident() not in self._repairing_threads:
+                self._pending_count += len(changes)
             if self._build_log is not None:
                 self._build_log.append(changes)
             is_full = self._pending_count >= PENDING_CHANGES_MAX
@@ -767,9 +771,17 @@ class Replica(BaseReplica):
         count_rows: Callable[[int], object] = int,
     ) -> int:
         """Store rows that a peer has sent, in one step."""
-        changed_count: int = await run_in_thread(apply_rows, self.store, rows, skipped)
+        changed_count: int = await run_in_thread(self._apply_chunk, rows, skipped)
         count_rows(changed_count)
         return changed_count
+
+    def _apply_chunk(self, rows: RowBatch, skipped: SkippedRows) -> int:
+        try:
+            self._repairing_threads.add(threading.get_ident())
+            return apply_rows(self.store, rows, skipped)
+        finally:
+            self._repairing_threads.discard(threading.get_ident())
+            call_with_lock(self._index_lock, self._flush_log, timeout_seconds=0)
 
     async def prepare(self, lease: Lease, count_rows: Callable[[int], None], scope: Sequence[TokenRange] = ()) -> None:  # noqa: ARG002 - it always fails
         """Raise ``StoreError``, because the keys of an application's store have another encoding."""
