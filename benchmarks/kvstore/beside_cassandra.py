@@ -113,7 +113,7 @@ def measure(row_count: int, missed_counts: list[int], runs: int) -> Json:
     return {
         "rows": row_count,
         "runs": runs,
-        "cassandra": cassandra.result() if cassandra else load_recorded_cassandra(row_count),
+        "cassandra": load_recorded_cassandra(row_count) if cassandra is None else cassandra.result(),
         "kvstore": kvstore,
         FLOOR: [
             {"writes": count, "cpu_seconds": time_bare_repair(row_count, count, runs)}

@@ -60,7 +60,7 @@ async def _time_copy(source: Any, target: Any, keys: Sequence[bytes]) -> float:
         return b"%d" % len(records)
 
     server = grpc.aio.server()
-    handlers = {"Copy": grpc.stream_unary_rpc_method_handler(receive)}
+    handlers: dict[str, Any] = {"Copy": grpc.stream_unary_rpc_method_handler(receive)}
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("bare", handlers)])
     async with grpc.aio.insecure_channel(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}") as channel:
         await server.start()

@@ -52,7 +52,7 @@ async def serve(directory: str, address: str, *peers: str) -> None:
         return await (await anext(results))
 
     methods = {"Write": write, "Read": read, "Commit": commit}
-    handlers = {name: grpc.unary_unary_rpc_method_handler(method) for name, method in methods.items()}
+    handlers: dict[str, Any] = {name: grpc.unary_unary_rpc_method_handler(method) for name, method in methods.items()}
     server = grpc.aio.server(options=[("grpc.http2.bdp_probe", 0)])
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(SERVICE, handlers)])
     server.add_insecure_port(address)
