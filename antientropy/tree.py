@@ -15,6 +15,7 @@ from antientropy.core.merkle import FAN_OUT, HashTree, Level, choose_depth
 from antientropy.core.rows import RowDigests
 from antientropy.core.sorted_entries import Entry, SortedEntries
 from antientropy.core.tokens import LEVEL_BITS, TOKEN_BITS, TokenRange, ranges_for_nodes
+from peerkit import system
 
 #: A serialized tree is this header, the leaves, and a checksum of both.
 _HEADER: Final = b"MKT" + bytes([hashing.HASH_VERSION])
@@ -26,6 +27,10 @@ _PENDING_CHANGES_MAX: Final = 1_024
 #: The lock under which the pending changes of any tree are applied, because a read does that too. A lock in each tree
 #: would keep it from being pickled.
 _pending_lock: Final = threading.Lock()
+# A child must inherit neither a lock that no thread will release, nor changes that are half applied.
+system.register_at_fork(
+    before=_pending_lock.acquire, after_in_parent=_pending_lock.release, after_in_child=_pending_lock.release
+)
 
 Key = TypeVar("Key", bound=str | bytes)
 

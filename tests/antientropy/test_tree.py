@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import copy
 import pickle
+import subprocess
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -265,6 +267,39 @@ def test_concurrent_readers_apply_an_update_once() -> None:
 
     with mock.patch.object(HashTree, "apply_changes", apply_together), ThreadPoolExecutor(2) as pool:
         assert list(pool.map(lambda _: tree.root, range(2))) == [expected, expected]
+
+
+FORK_DURING_A_READ = """
+import os, signal, threading, time
+from antientropy import MerkleTree
+from antientropy.core.merkle import HashTree
+
+tree, expected = MerkleTree({"a": "1"}), MerkleTree({"a": "2"}).root
+tree["a"] = "2"
+apply_changes, is_applying = HashTree.apply_changes, threading.Event()
+
+def apply_slowly(*arguments):
+    apply_changes(*arguments)
+    is_applying.set()
+    time.sleep(0.2)
+
+HashTree.apply_changes = apply_slowly
+threading.Thread(target=lambda: tree.root).start()
+assert is_applying.wait(10)
+pid = os.fork()
+signal.alarm(20 if pid else 5)
+other = MerkleTree({})
+other["a"] = "2"
+assert tree.root == other.root == expected
+if pid:
+    assert os.waitpid(pid, 0)[1] == 0
+"""
+
+
+@pytest.mark.slow
+def test_trees_work_in_a_child_that_was_forked_while_another_thread_read_one() -> None:
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK_DURING_A_READ]
+    subprocess.run(command, timeout=60, check=True)
 
 
 def test_keys_of_any_range_are_listed_after_updates() -> None:
