@@ -81,6 +81,8 @@ def split_into_batches(rows: Iterable[Mutation]) -> Iterator[list[Mutation]]:
 def _read_windows(path: Path) -> Iterator[list[NumberedRow]]:
     """Yield the rows of a file in windows, none of which is empty. An ``InputError`` follows all rows before it."""
     is_stdin, pending = path == Path("-"), deque[NumberedRow]()
+    if is_stdin and sys.stdin is None:
+        raise InputError("cannot read -: standard input is closed")
     try:
         # Python aborts at exit if another thread is still reading from sys.stdin itself.
         file = open(sys.stdin.fileno() if is_stdin else path, "rb", closefd=not is_stdin)  # noqa: SIM115

@@ -252,6 +252,12 @@ def test_load_windows_are_limited_by_rows_and_by_size(
     assert [len(batch) for batch in load(path).batches] == [2, 2, 1]
 
 
+def test_load_from_a_closed_standard_input_is_an_input_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "stdin", None)
+    with pytest.raises(InputError, match="standard input is closed"):
+        load(Path("-"))
+
+
 def test_pipe_that_never_pauses_does_not_hold_rows_back(monkeypatch: pytest.MonkeyPatch) -> None:
     def send_until_a_row_is_written() -> None:
         with os.fdopen(write_end, "wb", buffering=0) as pipe:
