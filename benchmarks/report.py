@@ -135,6 +135,7 @@ def _compare_gossip(results: Json) -> list[Comparison]:
             "one-exchange",
             "{:.0f} ms".format,
             {case["peer"]: case["cpu_us"] / 1000 for case in exchanges} | {FLOOR: floor_us / 1000},
+            is_in_readme=True,
         ),
     ]
 
@@ -249,7 +250,8 @@ def _format_readme_row(row: Comparison) -> str:
 def build_summary(results: Json) -> str:
     """Return the table of the README."""
     rows = [_format_readme_row(row) for row in collect_comparisons(results) if row.is_in_readme]
-    commits = sorted({results[name]["environment"]["commit"] for name in ("digests", "steady_cpu", "beside_cassandra")})
+    names = "digests", "steady_cpu", "exchange", "beside_cassandra"
+    commits = sorted({results[name]["environment"]["commit"] for name in names})
     source = f"Each row was measured side by side, at commit {' or '.join(commits)}."
     return "\n".join([f"| | gossiper | {CASSANDRA.title} |", "| --- | ---: | ---: |", *rows, "", source])
 
