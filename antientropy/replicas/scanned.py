@@ -16,8 +16,8 @@ from antientropy.limits import CHUNK_TOKENS_PUSHED_TO_APPLICATION
 from antientropy.replicas.application import StoreAdapter, decode_field
 from antientropy.replicas.indexed import BaseReplica, Lease, OwnerCheck, ThreadRunner
 from antientropy.replicas.row_io import drop_oversized
-from antientropy.replicas.scanned_store import MERGE_ROWS_MAX, NOT_SCANNED_MESSAGE, ScannedStore
-from antientropy.replicas.spool import Spool
+from antientropy.replicas.scanned_store import MERGE_ROWS_MAX, ScannedStore
+from antientropy.replicas.spool import NOT_SCANNED_MESSAGE, Spool
 from antientropy.replicas.window import WINDOW_ROWS
 from antientropy.stores.memory import MemoryRowStore
 from antientropy.stores.source import iter_batches

@@ -34,7 +34,15 @@ from antientropy.core.tokens import ALL_TOKENS, TokenRange
 from antientropy.errors import ScanError, StoreError
 from antientropy.limits import CHUNK_BYTES_MAX
 from antientropy.replicas.application import LOG_HINT, StoreAdapter, decode_field
-from antientropy.replicas.spool import Columns, Entries, Spool, SpoolReader, select_rows, to_digests
+from antientropy.replicas.spool import (
+    NOT_SCANNED_MESSAGE,
+    Columns,
+    Entries,
+    Spool,
+    SpoolReader,
+    select_rows,
+    to_digests,
+)
 from antientropy.stores.source import iter_batches
 from antientropy.stores.threads import run_blocking
 from peerkit.logs import get_logger
@@ -48,7 +56,6 @@ MERGE_ROWS_MAX: Final = 2_048
 MERGE_FAILING_SECONDS_MAX: Final = 10.0
 #: The number of rejected rows that are logged per scan. The result of a repair names only the first few.
 ROWS_LOGGED_MAX: Final = 1_000
-NOT_SCANNED_MESSAGE: Final = "the rows have not been scanned for this repair; run the repair again"
 
 
 class _MergeCheck:

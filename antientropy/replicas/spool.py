@@ -39,6 +39,7 @@ _ENTRY_COLUMNS: Final = 7
 _TOKEN, _VERSION, _DIGEST, _OFFSET, _KEY_SIZE, _VALUE_SIZE = 0, 1, slice(2, 4), 4, 5, 6
 #: The columns that a sort moves in one step. Single ones would take twice the time, and all at once twice the memory.
 _SORTED_TOGETHER: Final = slice(0, 2), slice(2, 4), slice(4, 7)
+NOT_SCANNED_MESSAGE: Final = "the rows have not been scanned for this repair; run the repair again"
 
 Entries = NDArray[np.uint64]
 """Shape (n, 7)."""
@@ -230,8 +231,11 @@ class SpoolReader(RowReader):
         return list(np.unique(entries[entries[:, _OFFSET] < self._spool.sorted_bytes, _TOKEN]).tolist())
 
     def batch_at(self, tokens: Sequence[int]) -> RowBatch:
-        """Return one batch of the rows at the ascending ``tokens``."""
-        entries = _select_tokens(self._parts, np.array(tokens, np.uint64))
+        """Return one batch of the rows at the ascending ``tokens``. Raise ``StoreError`` if the scan skipped one."""
+        wanted = np.array(tokens, np.uint64)
+        if not mark_tokens(wanted, self._spool.scope).all():
+            raise StoreError(NOT_SCANNED_MESSAGE)
+        entries = _select_tokens(self._parts, wanted)
         last = (entries[:, _KEY_SIZE] + entries[:, _VALUE_SIZE]).cumsum().searchsorted(COPY_BATCH_BYTES)
         if last < len(entries):
             entries = entries[entries[:, _TOKEN] <= entries[last, _TOKEN]]

@@ -146,6 +146,8 @@ async def test_narrow_copy_fails_for_wider_ranges_instead_of_appearing_empty(rep
         replica.snapshot(ALL_TOKENS)
     with pytest.raises(StoreError, match="not been scanned"):
         await replica.drop(wider, Mock(), AsyncMock())
+    with pytest.raises(StoreError, match="not been scanned"):
+        replica.store.read().batch_at(sorted(TOKENS.values()))
     with pytest.raises(StoreError, match="lacks"):
         await replica.keep([max(TOKENS.values())], writes_all=False)
 

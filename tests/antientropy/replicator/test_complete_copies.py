@@ -9,8 +9,12 @@ from typing import Any
 import pytest
 from replicated_dicts import HOUR, Store, fail, in_cluster, number_rows, sort_sources, start, start_settled
 
-from antientropy import RepairState, token_of
+from antientropy import RepairOptions, RepairState, TokenRange, token_of
 from antientropy.core import copies
+from antientropy.core.tokens import TOKEN_MAX
+from antientropy.repair.running import finish_repair
+from antientropy.replicas.application import encode_row
+from antientropy.replicator.copying import Copier
 from gossiper import AsyncGossiper
 from gossiper.testing import MemoryCluster
 from gossiper_tools.kvstore.devcluster.children import reserve_port
@@ -121,6 +125,33 @@ def test_catch_up_with_too_many_rows_to_push_reaches_the_third_store(monkeypatch
         source.rows |= imported
         await cluster.start_node(setup=returning.attach)
         await asyncio.sleep(120)
+        assert [store.rows for store in stores] == [ROWS | imported] * 3
+
+
+def test_catch_up_reaches_the_third_store_although_a_repair_of_a_range_has_replaced_its_copy(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    imported, token = {"imported": (1, "v")}, token_of(encode_row(("imported", 1, "v"))[0])
+    options = RepairOptions(token_ranges=(TokenRange(0, token - 1), TokenRange(token + 1, TOKEN_MAX)))
+    find_restart, states = Copier._find_restart, list[RepairState]()
+
+    async def repair_meanwhile(copier: Copier, sources: Any) -> str:
+        states.append((await finish_repair(copier._repairs.repair("kv", options))).state)
+        return await find_restart(copier, sources)
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores = *others, returning = [Store(ROWS, HOUR, name=name) for name in "abc"]
+        for store in stores:
+            await cluster.start_node(setup=store.attach)
+        await asyncio.sleep(70)
+        await cluster.stop(returning.member)
+        source = min(others, key=lambda store: token_of(f"{store.name} c".encode()))
+        source.rows |= imported
+        monkeypatch.setattr(Copier, "_find_restart", repair_meanwhile)
+        await cluster.start_node(setup=returning.attach)
+        await asyncio.sleep(120)
+        assert states == [RepairState.COMPLETED]
         assert [store.rows for store in stores] == [ROWS | imported] * 3
 
 
