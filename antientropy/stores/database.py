@@ -201,7 +201,7 @@ class Database:
 
     def announce_commit(self, number: int, checksum: int, changes: Sequence[tuple[int, int]]) -> None:
         """Record a commit before its rows are saved."""
-        text = f"{number} {checksum} {b64encode(np.array(changes, '>u8').tobytes()).decode()}"
+        text = f"{number} {checksum} {b64encode(np.array(changes or [(0, 0)], '>u8').tobytes()).decode()}"
         self._commits.add(text)
         self._call("system_table", self._table.__setitem__, _COMMIT_KEY, text)
         self._commits = {text}

@@ -70,6 +70,20 @@ def test_keys_are_read_again_after_an_exception(
     assert_reopens(store, database)
 
 
+@pytest.mark.parametrize("committed_count", [1, 2])
+def test_rows_of_a_failed_save_count_as_a_commit(
+    store: ApplicationRowStore, database: Any, committed_count: int
+) -> None:
+    """They can be read, and a repeated write finds them. An earlier backup must therefore be recognized."""
+    recorded, save, commit_count = list[int](), database.save, store.commit_count
+    store.set_commit_hook(lambda: recorded.append(store.commit_count))
+    database.save = lambda rows: fail(save(rows[:committed_count]))
+    with pytest.raises(StoreError, match="connection"):
+        store.apply(NEW_ROWS)
+    assert recorded == [commit_count + 1]
+    assert_reopens(store, database)
+
+
 def test_no_write_starts_until_a_failed_one_has_been_read_again(store: ApplicationRowStore, database: Any) -> None:
     def save_and_disconnect(rows: list[Any]) -> None:
         DictDatabase.save(database, rows)
