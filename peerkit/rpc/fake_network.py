@@ -10,7 +10,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 Link: TypeAlias = tuple[str, str]
 """One direction of a connection, as (source endpoint, target endpoint)."""
@@ -20,6 +20,10 @@ StreamHandler: TypeAlias = Callable[[str, AsyncGenerator[bytes, None], str], Asy
 """A handler for streaming calls: (method, requests, source endpoint) -> responses."""
 SubscriptionHandler: TypeAlias = Callable[[str, bytes, str, "Subscription"], None]
 """A handler for server-streaming calls: (method, request, source endpoint, subscription) -> None."""
+
+#: The time after which a stream that has lost a message fails. A real connection would resend the message, or its
+#: keepalive would end it. This is much longer than that takes, so that the deadlines of the callers come first.
+_LOST_MESSAGE_SECONDS: Final = 300.0
 
 
 class FaultKind(Enum):
@@ -508,7 +512,7 @@ class MemoryNetwork:
 
         Raises:
             ConnectionRefusedError: If ``target`` has no streaming handler for ``service``.
-            ConnectionResetError: If either endpoint is killed during the call.
+            ConnectionResetError: If either endpoint is killed during the call, or a message is lost for minutes.
             Exception: Any exception that ``requests`` or the handler raises.
         """
         server = self._servers.get(target, {}).get(service)
@@ -527,7 +531,7 @@ class MemoryNetwork:
                         self._transmit(
                             Crossing(*link, service, method, is_request, index, data), _make_resolver(delivery, data)
                         )
-                        pipe.put_nowait(await delivery)
+                        pipe.put_nowait(await _wait_for_delivery(delivery, target))
                         await pipe.join()  # Wait until the receiver has consumed the message.
                         index += 1
                 pipe.put_nowait(None)
@@ -574,6 +578,14 @@ class _Pipe(asyncio.Queue[bytes | Exception | None]):
 
 def _get_links(source: str, target: str, both: bool) -> list[Link]:
     return [(source, target), (target, source)] if both else [(source, target)]
+
+
+async def _wait_for_delivery(delivery: asyncio.Future[bytes], target: str) -> bytes:
+    try:
+        async with asyncio.timeout(_LOST_MESSAGE_SECONDS):
+            return await delivery
+    except TimeoutError:
+        raise ConnectionResetError(f"{target}: connection timed out") from None
 
 
 def _make_resolver(future: asyncio.Future[bytes], data: bytes) -> Callable[[], None]:
