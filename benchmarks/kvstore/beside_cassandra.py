@@ -15,7 +15,7 @@ from __future__ import annotations
 import json
 import socket
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
@@ -101,19 +101,19 @@ def load_recorded_cassandra(row_count: int) -> Json | None:
 
 def measure(row_count: int, missed_counts: list[int], runs: int) -> Json:
     """Measure the systems in turns. The result for ``cassandra`` is recorded or None if it cannot run."""
-    cassandra, (ours, theirs) = None, socket.socketpair()
+    futures, (ours, theirs) = list[Future[Json]](), socket.socketpair()
     with ours, theirs, ThreadPoolExecutor(1) as pool:
         theirs.send(b".")
         with skip_if_unavailable(CASSANDRA):
             CASSANDRA.build()
-            cassandra = pool.submit(call_isolated, measure_cassandra, row_count, missed_counts, runs, theirs)
-        if cassandra is None:
+            futures.append(pool.submit(call_isolated, measure_cassandra, row_count, missed_counts, runs, theirs))
+        if not futures:
             theirs.close()
         kvstore = call_isolated(measure_kvstore, row_count, missed_counts, runs, ours)
     return {
         "rows": row_count,
         "runs": runs,
-        "cassandra": load_recorded_cassandra(row_count) if cassandra is None else cassandra.result(),
+        "cassandra": futures[0].result() if futures else load_recorded_cassandra(row_count),
         "kvstore": kvstore,
         FLOOR: [
             {"writes": count, "cpu_seconds": time_bare_repair(row_count, count, runs)}
