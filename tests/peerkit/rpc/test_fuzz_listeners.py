@@ -294,6 +294,12 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
 
             for _ in range(INPUT_COUNT // 5 // CONCURRENCY):
                 await asyncio.gather(*(send() for _ in range(CONCURRENCY)))
+            # Few random requests of these methods are valid, and any change of the schema changes which ones are.
+            for _ in range(5_000):
+                methods = [m for m in methods if m.name in {"Validate", "Confirm"} and not tally[f"{m.name} OK"]]
+                if not methods:
+                    break
+                await send()
         async with AsyncKeyValueClient(node.addresses.clients, plaintext=is_plaintext) as client:
             assert await client.put(b"city", b"Paris") > 0
     tracebacks = [record.getMessage() + str(record.exc_info[1]) for record in caplog.records if record.exc_info]
