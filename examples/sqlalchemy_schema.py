@@ -47,7 +47,8 @@ def create_notes(engine: sa.Engine, notes: sa.Table) -> None:
     with begin(engine, changes_schema=True) as db:
         notes.create(db, checkfirst=True)
         if engine.name == "sqlite" or not db.scalar(HAS_POSTGRES_GUARDS):  # CREATE TRIGGER would wait for all writers.
-            for statement in SQLITE_GUARDS if engine.name == "sqlite" else POSTGRES_GUARDS:
+            guards = SQLITE_GUARDS if engine.name == "sqlite" else POSTGRES_GUARDS
+            for statement in guards:
                 db.exec_driver_sql(statement)
 
 

@@ -172,7 +172,8 @@ class RepairPause:
             is_shared=self.is_shared,
             is_saved=self._saved_command == self._command,
         )
-        for view in () if self._member is None else self._member.members():
+        views = () if self._member is None else self._member.members()
+        for view in views:
             if view.status == Status.SHUTDOWN or view.status in GONE_STATUSES:
                 continue
             if (command := _decode(view.metadata.get(PAUSE_KEY, ""))) is None:

@@ -52,7 +52,8 @@ def estimate_list_bytes(message: Message, bytes_max: int = PARSED_BYTES_MAX) -> 
         if field.is_list:
             total += len(value) * _ELEMENT_BYTES
         if field.has_nested_lists:
-            for part in value if field.is_list else [value]:
+            parts = value if field.is_list else [value]
+            for part in parts:
                 if total > bytes_max:
                     return total
                 total += estimate_list_bytes(part, bytes_max - total)
