@@ -110,19 +110,25 @@ def test_emptied_source_does_not_fill_a_store(default_rows: dict[str, Any], has_
         assert (new.is_ready(), new.rows) == (True, ROWS | default_rows)
 
 
+async def import_while_one_is_stopped(cluster: MemoryCluster, imported: dict[str, Any]) -> list[Store]:
+    """Start three stores, stop the last, and add unpushed rows to the one from which it will catch up."""
+    stores = *others, returning = [Store(ROWS, HOUR, name=name) for name in "abc"]
+    for store in stores:
+        await cluster.start_node(setup=store.attach)
+    await asyncio.sleep(70)
+    await cluster.stop(returning.member)
+    source = min(others, key=lambda store: token_of(f"{store.name} c".encode()))
+    source.rows |= imported
+    return stores
+
+
 def test_catch_up_with_too_many_rows_to_push_reaches_the_third_store(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "_LISTED_ROWS_MAX", 5)
     imported = {f"imported{number}": (1, "v") for number in range(6)}
 
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        stores = *others, returning = [Store(ROWS, HOUR, name=name) for name in "abc"]
-        for store in stores:
-            await cluster.start_node(setup=store.attach)
-        await asyncio.sleep(70)
-        await cluster.stop(returning.member)
-        source = min(others, key=lambda store: token_of(f"{store.name} c".encode()))
-        source.rows |= imported
+        stores = *_, returning = await import_while_one_is_stopped(cluster, imported)
         await cluster.start_node(setup=returning.attach)
         await asyncio.sleep(120)
         assert [store.rows for store in stores] == [ROWS | imported] * 3
@@ -141,13 +147,7 @@ def test_catch_up_reaches_the_third_store_although_a_repair_of_a_range_has_repla
 
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        stores = *others, returning = [Store(ROWS, HOUR, name=name) for name in "abc"]
-        for store in stores:
-            await cluster.start_node(setup=store.attach)
-        await asyncio.sleep(70)
-        await cluster.stop(returning.member)
-        source = min(others, key=lambda store: token_of(f"{store.name} c".encode()))
-        source.rows |= imported
+        stores = *_, returning = await import_while_one_is_stopped(cluster, imported)
         monkeypatch.setattr(Copier, "_find_restart", repair_meanwhile)
         await cluster.start_node(setup=returning.attach)
         await asyncio.sleep(120)
