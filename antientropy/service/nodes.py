@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from antientropy.gossip import GONE_STATUSES
-from gossiper import AsyncGossiper, Gossiper, Status, __version__
+from antientropy.gossip import GONE_STATUSES, is_old_member
+from gossiper import AsyncGossiper, Gossiper, Status
 
 #: The gossip key of a member whose service has a placement.
 PLACEMENT_KEY: Final = "PLACEMENT"
@@ -32,20 +32,18 @@ class GossipNodes:
         view = self._gossiper.member(endpoint)
         return "" if view is None else view.metadata.get("DC", "")
 
-    def list_placed_members(self) -> dict[str, bool]:
-        """Return the live members that may have a placement, each with whether its silence leaves that open."""
-        members = {}
+    def list_placed_members(self) -> set[str]:
+        """Return the live members that may have a placement."""
+        members = set()
         for view in self._gossiper.members():
             # One that has not replied to its first probe may have rows too.
             if view.liveness == "down" or view.status == Status.SHUTDOWN or view.status in GONE_STATUSES:
                 continue
-            if PLACEMENT_KEY in view.metadata:
-                members[view.endpoint] = True
-            # 0.4.0 announces no placement. A member with a Replicator cannot have one.
-            elif view.get("RELEASE_VERSION") == "0.4.0" and not any(
-                key.startswith("REPLICA_") for key in view.metadata
+            # An older release announces no placement. A member with a Replicator cannot have one.
+            if PLACEMENT_KEY in view.metadata or (
+                is_old_member(view) and not any(key.startswith("REPLICA_") for key in view.metadata)
             ):
-                members[view.endpoint] = __version__ != "0.4.0"
+                members.add(view.endpoint)
         return members
 
 

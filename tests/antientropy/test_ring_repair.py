@@ -241,7 +241,6 @@ def test_hosts_may_name_a_sole_owner_or_a_sender_but_must_share_a_range() -> Non
 
 def test_silent_member_of_the_last_release_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossiper.member.protocol.startup.__version__", "0.4.0")
-    monkeypatch.setattr("antientropy.service.nodes.__version__", "0.5.0")
 
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:

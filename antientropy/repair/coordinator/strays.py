@@ -41,14 +41,14 @@ async def find_members(context: RepairContext) -> set[str]:
         connection = context.node.transport.connect(endpoint, ADMIN_SERVICE)
         try:
             response = await connection.unary("SummarizeRepairs", request, FETCH_TIMEOUT_SECONDS)
-        except CallError as error:  # If the member is expected to reply, the repair fails on it and names it.
-            return members[endpoint] and error.code is not grpc.StatusCode.UNIMPLEMENTED
+        except CallError as error:  # A silent member may have stray rows, so the repair fails on it and names it.
+            return error.code is not grpc.StatusCode.UNIMPLEMENTED
         context.progress.add_call(request, response)
         return context.keyspace in (
             each.keyspace for each in cast("admin_pb2.SummarizeRepairsResponse", response).ranges
         )
 
-    endpoints = filter_peers(sorted(members.keys() - context.participants), context.options, membership)
+    endpoints = filter_peers(sorted(members - context.participants), context.options, membership)
     return set(compress(endpoints, await run_concurrently(map(serves, endpoints))))
 
 
