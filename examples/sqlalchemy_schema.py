@@ -58,7 +58,7 @@ class SystemTable:  # The library keeps the ID of the database and the name of i
         with begin(engine, changes_schema=True) as db:
             if not sa.inspect(db).has_table("system_table"):
                 db.exec_driver_sql("CREATE TABLE system_table (key TEXT PRIMARY KEY, value TEXT NOT NULL)")
-                if sa.inspect(db).has_table("store_id"):  # A database of 0.4.0 keeps its ID, and thus its name.
+                if sa.inspect(db).has_table("store_id"):  # An older database keeps its ID, and thus its name.
                     db.exec_driver_sql("INSERT INTO system_table SELECT 'id', id FROM store_id")
 
     def setdefault(self, key: str, value: str) -> str:

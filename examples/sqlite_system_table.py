@@ -12,7 +12,7 @@ class SystemTable:
             db.execute("BEGIN IMMEDIATE")  # Workers that start together take turns.
             tables = {name for (name,) in db.execute("SELECT name FROM sqlite_master")}
             db.execute("CREATE TABLE IF NOT EXISTS system_table (key TEXT PRIMARY KEY, value TEXT NOT NULL)")
-            if "store_id" in tables and "system_table" not in tables:  # A file of 0.4.0 keeps its ID and its name.
+            if "store_id" in tables and "system_table" not in tables:  # An older file keeps its ID and its name.
                 db.execute("INSERT INTO system_table SELECT 'id', id FROM store_id")
 
     def setdefault(self, key: str, value: str) -> str:

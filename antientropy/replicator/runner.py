@@ -82,7 +82,8 @@ class Runner:
         description = self._filler.describe()._replace(
             knows_caller=self.sender.has_target((generation, endpoint)), is_merging=push_id in self._receiver.push_ids
         )
-        return description._asdict() | {"caller_was_empty": False}  # 0.4.0 rejects a reply without this field.
+        # An older release rejects a reply without this field.
+        return description._asdict() | {"caller_was_empty": False}
 
     def _collect_gauges(self) -> list[Sample]:
         labels = (("keyspace", self._keyspace),)  # A label for each store would add series with every rollout.

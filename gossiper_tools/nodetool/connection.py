@@ -46,8 +46,8 @@ _REPAIR_COMMANDS: Final = (
 _UNSUPPORTED_REASONS: Final = {
     _RING_SERVICE: ", which only kvstore and a ShardedStore have",
     _PLACEMENT_SERVICE: (
-        ", because it has no placement or its release is too old; if it has a placement, upgrade it from 0.4.0 or "
-        "query a newer node"
+        ", because it has no placement or runs an older release; if it has a placement, upgrade it or query a newer "
+        "node"
     ),
 }
 

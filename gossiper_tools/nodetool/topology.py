@@ -386,7 +386,7 @@ def _warn_of_old_release(member: Member | None, response: Any) -> list[str]:
     """Return a warning if the response to a drain or a leave shows that a ``Replicator`` has skipped its handover."""
     if member is None or not member.has_replicator or response.runs_handovers:
         return []
-    return ["this node runs 0.4.0, whose Replicator hands no rows over after this command; rows may be lost"]
+    return ["this node runs an older release, whose Replicator hands no rows over after this command; rows may be lost"]
 
 
 def _check_drain(node: NodeClient) -> list[str]:

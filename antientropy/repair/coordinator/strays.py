@@ -29,7 +29,7 @@ from antientropy.repair.rpc.transport import ADMIN_SERVICE, CallError
 from antientropy.v1 import admin_pb2
 from antientropy.v1 import repair_pb2 as pb
 
-_OLD_SENDER_REASON: Final = "has stray rows, but runs 0.4.0 and cannot drop them safely; upgrade it"
+_OLD_SENDER_REASON: Final = "has stray rows, but runs an older release and cannot drop them safely; upgrade it"
 
 
 async def find_members(context: RepairContext) -> set[str]:
@@ -73,7 +73,9 @@ async def check_primaries(context: RepairContext) -> None:
         context.progress.add_call(request, response)
         if response.primaries_hash != expected:
             problem = (
-                "names other primaries" if response.primaries_hash else "does not report its primaries, as on 0.4.0"
+                "names other primaries"
+                if response.primaries_hash
+                else "runs an older release and does not report its primaries"
             )
             context.outcome.scope_faults.append(f"{endpoint} {problem}, so -pr may miss partitions; repair without -pr")
 

@@ -79,7 +79,8 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def MeasureStore(self, request, context):
-        """Reports the free space of a store and the sizes of its partitions. A node of 0.4.0 replies UNIMPLEMENTED.
+        """Reports the free space of a store and the sizes of its partitions.
+        A node that lacks this call replies UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -149,7 +149,8 @@ def test_store_with_drop_keeps_the_type_of_its_first_key(key: Any) -> None:
 
 
 def test_partitions_are_those_of_stored_rows() -> None:
-    assert [ApplicationStore.partition_of(key) for key in TYPED_KEYS] == [154, 7, 78]  # From 0.4.0.
+    # An older release has placed its rows by these numbers.
+    assert [ApplicationStore.partition_of(key) for key in TYPED_KEYS] == [154, 7, 78]
 
 
 @pytest.mark.parametrize("key", ["k" * 503, "é" * 252, b"k" * 503, 10**502], ids=range(4))

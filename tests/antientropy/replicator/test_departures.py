@@ -40,7 +40,7 @@ async def test_nodetool_hands_over_or_fails(
             assert old.member.info().gossip_active is (command == "drain" and not does_merge_work)
             assert (result.status, other.rows) == ((0, ROWS) if does_merge_work else (1, {})), result.err
             assert ("taken over" in result.err) is not does_merge_work
-            assert "0.4.0" not in result.err
+            assert "older release" not in result.err
             if command == "drain":
                 other.merge = other.store_rows
                 result = await run_nodetool(capsys, "-h", old.member.endpoint, command)
@@ -73,12 +73,12 @@ async def test_nodetool_warns_if_the_node_knows_no_handover(
     command: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     messages = SimpleNamespace(**vars(admin_pb2))
-    messages.DrainResponse = lambda **_: DrainResponse()  # The responses of 0.4.0 lack the flag.
+    messages.DrainResponse = lambda **_: DrainResponse()  # The responses of an older release lack the flag.
     messages.LeaveResponse = lambda **_: LeaveResponse()
     monkeypatch.setattr("gossiper.member.admin.admin_pb2", messages)
     (store := Store({}, HOUR)).attach(AsyncGossiper(GossipConfig.local()))
     async with store.member:
-        assert "runs 0.4.0" in (await run_nodetool(capsys, "-h", store.member.endpoint, command)).err
+        assert "older release" in (await run_nodetool(capsys, "-h", store.member.endpoint, command)).err
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
