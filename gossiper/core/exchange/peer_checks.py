@@ -55,7 +55,7 @@ def check_protocol_version(sender: Sender) -> None:
         advice = f"the message is written in version {sender.protocol_version}, so resend it in {common_version}"
     else:
         return
-    # Later versions parse the start of this text, which is therefore part of the protocol.
+    # gossip.proto promises the start of this text to other implementations, so it is part of the protocol.
     raise PeerProtocolError(
         "protocol_version",
         f"the receiver supports protocol versions {PROTOCOL_VERSION_MIN}-{PROTOCOL_VERSION}, "
