@@ -109,8 +109,8 @@ class RepairAdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Repair(self, request, context):
-        """Runs a repair. The last update has a final state. Cancelling the call cancels the repair. The node delegates the
-        ranges that it does not hold to their replicas, with the same call, and reports the sum.
+        """Runs a repair of the whole cluster. The last update has a final state. Cancelling the call cancels the repair. The
+        node delegates the ranges that it does not hold to their replicas, with the same call, and reports the sum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -124,7 +124,7 @@ class RepairAdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListHistory(self, request, context):
-        """Lists the finished repairs, most recent first.
+        """Lists the finished repairs that this node has started, most recent first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

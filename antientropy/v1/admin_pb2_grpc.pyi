@@ -40,13 +40,13 @@ class RepairAdminServiceStub:
     DescribePlacement: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DescribePlacementRequest, _admin_pb2.DescribePlacementResponse]
     """Lists the owners of each partition. The response is empty unless the application has a placement of its own."""
     Repair: _grpc.UnaryStreamMultiCallable[_admin_pb2.RepairRequest, _admin_pb2.RepairUpdate]
-    """Runs a repair. The last update has a final state. Cancelling the call cancels the repair. The node delegates the
-    ranges that it does not hold to their replicas, with the same call, and reports the sum.
+    """Runs a repair of the whole cluster. The last update has a final state. Cancelling the call cancels the repair. The
+    node delegates the ranges that it does not hold to their replicas, with the same call, and reports the sum.
     """
     ListRepairs: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListRepairsRequest, _admin_pb2.ListRepairsResponse]
     """Lists the running repairs."""
     ListHistory: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListHistoryRequest, _admin_pb2.ListHistoryResponse]
-    """Lists the finished repairs, most recent first."""
+    """Lists the finished repairs that this node has started, most recent first."""
     CancelRepairs: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CancelRepairsRequest, _admin_pb2.CancelRepairsResponse]
     """Cancels repairs. Rows that were already streamed are kept, and the next repair finds only what still differs."""
     SummarizeRepairs: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SummarizeRepairsRequest, _admin_pb2.SummarizeRepairsResponse]
@@ -68,13 +68,13 @@ class RepairAdminServiceAsyncStub(RepairAdminServiceStub):
     DescribePlacement: _aio.UnaryUnaryMultiCallable[_admin_pb2.DescribePlacementRequest, _admin_pb2.DescribePlacementResponse]  # type: ignore[assignment]
     """Lists the owners of each partition. The response is empty unless the application has a placement of its own."""
     Repair: _aio.UnaryStreamMultiCallable[_admin_pb2.RepairRequest, _admin_pb2.RepairUpdate]  # type: ignore[assignment]
-    """Runs a repair. The last update has a final state. Cancelling the call cancels the repair. The node delegates the
-    ranges that it does not hold to their replicas, with the same call, and reports the sum.
+    """Runs a repair of the whole cluster. The last update has a final state. Cancelling the call cancels the repair. The
+    node delegates the ranges that it does not hold to their replicas, with the same call, and reports the sum.
     """
     ListRepairs: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListRepairsRequest, _admin_pb2.ListRepairsResponse]  # type: ignore[assignment]
     """Lists the running repairs."""
     ListHistory: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListHistoryRequest, _admin_pb2.ListHistoryResponse]  # type: ignore[assignment]
-    """Lists the finished repairs, most recent first."""
+    """Lists the finished repairs that this node has started, most recent first."""
     CancelRepairs: _aio.UnaryUnaryMultiCallable[_admin_pb2.CancelRepairsRequest, _admin_pb2.CancelRepairsResponse]  # type: ignore[assignment]
     """Cancels repairs. Rows that were already streamed are kept, and the next repair finds only what still differs."""
     SummarizeRepairs: _aio.UnaryUnaryMultiCallable[_admin_pb2.SummarizeRepairsRequest, _admin_pb2.SummarizeRepairsResponse]  # type: ignore[assignment]
@@ -111,8 +111,8 @@ class RepairAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RepairRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.RepairUpdate], _abc.AsyncIterator[_admin_pb2.RepairUpdate]]:
-        """Runs a repair. The last update has a final state. Cancelling the call cancels the repair. The node delegates the
-        ranges that it does not hold to their replicas, with the same call, and reports the sum.
+        """Runs a repair of the whole cluster. The last update has a final state. Cancelling the call cancels the repair. The
+        node delegates the ranges that it does not hold to their replicas, with the same call, and reports the sum.
         """
 
     @_abc_1.abstractmethod
@@ -129,7 +129,7 @@ class RepairAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListHistoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListHistoryResponse, _abc.Awaitable[_admin_pb2.ListHistoryResponse]]:
-        """Lists the finished repairs, most recent first."""
+        """Lists the finished repairs that this node has started, most recent first."""
 
     @_abc_1.abstractmethod
     def CancelRepairs(

@@ -170,7 +170,8 @@ class ValidateRequest(_message.Message):
         purge_watermarks: _builtins.bytes
         replicas_hash: _builtins.int
         """The xxh3_64 hash of the sorted, comma-separated endpoints of all replicas, because a repair counts only for a set
-        of replicas that all of them agree on. It is 0 if the repair does not include all replicas of the range.
+        of replicas that all of them agree on. It is 0 if the repair does not include all replicas of the range,
+        except under a placement, where every participant must name the same owners.
         """
         def __init__(
             self,
@@ -198,7 +199,7 @@ class ValidateRequest(_message.Message):
     CLUSTER_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     coordinator: _builtins.str
-    """The endpoint of the coordinator, which must be a replica of each range."""
+    """The endpoint of the coordinator, which must be a replica of each range unless there is a placement."""
     hash_scheme: _builtins.int
     """The hash scheme of the roots, as in CompareRequest."""
     repair: _builtins.int

@@ -469,7 +469,7 @@ class LeaveRequest(_message.Message):
     timeout_seconds: _builtins.float
     """How long to wait for all live peers to confirm the departure. Must be above 0 and at most one hour."""
     force: _builtins.bool
-    """Leave even if a node of a ring cannot hand off its rows."""
+    """Leave even if a node with a placement cannot hand off its rows."""
     def __init__(
         self,
         *,

@@ -130,17 +130,20 @@ class GossipAdminServiceServicer:
 
     def Leave(self, request, context):
         """The following operations fail with FAILED_PRECONDITION if the node's state does not allow them, and with
-        INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
-        An operation that has started continues even if the client disconnects.
+        INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason. Nothing has changed,
+        unless a handoff or a handover has failed. An operation that has started continues even if the client disconnects.
 
-        Leaves the cluster. A node of a ring first hands off its rows. The process keeps running without gossip.
+        Leaves the cluster. The process keeps running without gossip. A node with a placement first hands off its rows, and
+        stays if that fails. If the handover of a Replicator fails, the node leaves, but the call fails. A sharded node
+        rejects this call, and leaves with kvstore.v1.RingAdminService.Decommission.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Drain(self, request, context):
-        """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted.
+        """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted. If the
+        handover of a Replicator fails, the call fails, and the node keeps gossiping without serving.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

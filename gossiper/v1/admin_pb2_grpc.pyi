@@ -43,13 +43,17 @@ class GossipAdminServiceStub:
     """
     Leave: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LeaveRequest, _admin_pb2.LeaveResponse]
     """The following operations fail with FAILED_PRECONDITION if the node's state does not allow them, and with
-    INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
-    An operation that has started continues even if the client disconnects.
+    INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason. Nothing has changed,
+    unless a handoff or a handover has failed. An operation that has started continues even if the client disconnects.
 
-    Leaves the cluster. A node of a ring first hands off its rows. The process keeps running without gossip.
+    Leaves the cluster. The process keeps running without gossip. A node with a placement first hands off its rows, and
+    stays if that fails. If the handover of a Replicator fails, the node leaves, but the call fails. A sharded node
+    rejects this call, and leaves with kvstore.v1.RingAdminService.Decommission.
     """
     Drain: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DrainRequest, _admin_pb2.DrainResponse]
-    """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted."""
+    """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted. If the
+    handover of a Replicator fails, the call fails, and the node keeps gossiping without serving.
+    """
     Remove: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RemoveRequest, _admin_pb2.RemoveResponse]
     """Removes a dead node."""
     Assassinate: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AssassinateRequest, _admin_pb2.AssassinateResponse]
@@ -74,13 +78,17 @@ class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
     """
     Leave: _aio.UnaryUnaryMultiCallable[_admin_pb2.LeaveRequest, _admin_pb2.LeaveResponse]  # type: ignore[assignment]
     """The following operations fail with FAILED_PRECONDITION if the node's state does not allow them, and with
-    INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
-    An operation that has started continues even if the client disconnects.
+    INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason. Nothing has changed,
+    unless a handoff or a handover has failed. An operation that has started continues even if the client disconnects.
 
-    Leaves the cluster. A node of a ring first hands off its rows. The process keeps running without gossip.
+    Leaves the cluster. The process keeps running without gossip. A node with a placement first hands off its rows, and
+    stays if that fails. If the handover of a Replicator fails, the node leaves, but the call fails. A sharded node
+    rejects this call, and leaves with kvstore.v1.RingAdminService.Decommission.
     """
     Drain: _aio.UnaryUnaryMultiCallable[_admin_pb2.DrainRequest, _admin_pb2.DrainResponse]  # type: ignore[assignment]
-    """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted."""
+    """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted. If the
+    handover of a Replicator fails, the call fails, and the node keeps gossiping without serving.
+    """
     Remove: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveRequest, _admin_pb2.RemoveResponse]  # type: ignore[assignment]
     """Removes a dead node."""
     Assassinate: _aio.UnaryUnaryMultiCallable[_admin_pb2.AssassinateRequest, _admin_pb2.AssassinateResponse]  # type: ignore[assignment]
@@ -138,10 +146,12 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.LeaveResponse, _abc.Awaitable[_admin_pb2.LeaveResponse]]:
         """The following operations fail with FAILED_PRECONDITION if the node's state does not allow them, and with
-        INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
-        An operation that has started continues even if the client disconnects.
+        INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason. Nothing has changed,
+        unless a handoff or a handover has failed. An operation that has started continues even if the client disconnects.
 
-        Leaves the cluster. A node of a ring first hands off its rows. The process keeps running without gossip.
+        Leaves the cluster. The process keeps running without gossip. A node with a placement first hands off its rows, and
+        stays if that fails. If the handover of a Replicator fails, the node leaves, but the call fails. A sharded node
+        rejects this call, and leaves with kvstore.v1.RingAdminService.Decommission.
         """
 
     @_abc_1.abstractmethod
@@ -150,7 +160,9 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.DrainRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.DrainResponse, _abc.Awaitable[_admin_pb2.DrainResponse]]:
-        """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted."""
+        """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted. If the
+        handover of a Replicator fails, the call fails, and the node keeps gossiping without serving.
+        """
 
     @_abc_1.abstractmethod
     def Remove(

@@ -113,7 +113,7 @@ class RingAdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RecreatePartitions(self, request, context):
-        """Accepts the loss of partitions that have no replica left, and makes them available again without rows.
+        """Accepts the loss of partitions that have no complete replica, and makes them available with the rows that are left.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
