@@ -1,5 +1,8 @@
 """Runs the parts of one keyspace's replicator, from a start of its member to the stop.
 
+A start withholds readiness and registers the handlers. Once the member has joined, pushes are sent and the store is
+filled. Automatic repairs start when the readiness is no longer withheld.
+
 A stop has these steps. A drain or a leave runs the first two, because they need gossip.
 
 1. The member confirms no further push, takes nothing over, and ends its own repairs, which would delay the handover.

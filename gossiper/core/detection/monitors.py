@@ -1,5 +1,8 @@
 """Monitor-based failure detection: a member is marked down only when several of its peers cannot reach it.
 
+A member's *monitors* are its predecessors on the rings of ``state.overlay``, and the first of them is its *watcher*.
+Each member therefore watches one successor, and probes a member when it has a reason for doubt or a peer requests it.
+
 While all is well, the only traffic is one heartbeat stream per member (see ``watches``). A late heartbeat, an ended
 stream or a failed call to a neighbor opens an *investigation*. With an interval of 1 s, it proceeds as follows:
 
