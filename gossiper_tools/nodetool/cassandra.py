@@ -34,7 +34,7 @@ _COMMANDS: Final = {
             "there is no JMX; a node with listen_web or --listen-web serves its statistics at /metrics"
         ),
         "enablehandoff disablehandoff statushandoff pausehandoff resumehandoff truncatehints listpendinghints": (
-            "there are no hints; 'nodetool repair' delivers missed writes"
+            "there are no stored hints; 'nodetool repair' delivers missed writes"
         ),
         "disablegossip disablebinary disablethrift enablegossip enablebinary enablethrift": (
             "gossip and clients stop together; use 'nodetool drain', and restart the node to resume"
