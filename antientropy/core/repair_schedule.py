@@ -1,8 +1,8 @@
 """Schedules automatic repairs, so that each range is repaired once per period.
 
-Every node repairs the ranges for which it is the primary replica, so the cluster covers each range exactly once. A
-range becomes due in the last third of its period, which leaves time for retries. A random phase determines the exact
-time, so that nodes that were started together do not repair together.
+Every node repairs the ranges for which it is the primary replica, so the cluster covers each range exactly once. Under
+a placement, one node repairs all ranges instead. A range becomes due in the last third of its period, which leaves time
+for retries. A random phase determines the exact time, so that nodes that were started together do not repair together.
 
 Times are passed in as Unix times in seconds. The local time of day is derived from ``now + utc_offset``.
 """

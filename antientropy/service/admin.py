@@ -243,7 +243,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
     async def ListHistory(  # noqa: N802 - the name is defined by the gRPC service
         self, request: pb.ListHistoryRequest, context: Context
     ) -> pb.ListHistoryResponse:
-        """List the finished repairs that this node coordinated.
+        """List the finished repairs that this node has started.
 
         Args:
             request: The maximum number of repairs to return.

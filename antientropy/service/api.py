@@ -80,8 +80,9 @@ class RepairService:
     Without a gossiper, use the service as an async context manager. Close the stores after the stop.
 
     Args:
-        stores: The :class:`ApplicationStore`, :class:`LmdbRowStore` or :class:`MemoryRowStore` of each keyspace. The
-            system table of an ``ApplicationStore`` is read here, and again at each scan.
+        stores: The :class:`ApplicationStore`, :class:`ApplicationRowStore`, :class:`LmdbRowStore` or
+            :class:`MemoryRowStore` of each keyspace. The system table of an ``ApplicationStore`` is read here, and
+            again at each scan.
         membership: A :class:`FixedMembership`, if each of a fixed set of replicas holds all rows.
         config: The settings. If None, the defaults are used.
         placement: Instead of ``membership``, a function that returns the owners of a partition from 0 to 255, as a list
@@ -378,7 +379,7 @@ class RepairService:
         return self._running.list_all()
 
     async def history(self, limit: int = HISTORY_REPAIRS_MAX) -> list[RepairInfo]:
-        """List the finished repairs that this node coordinated.
+        """List the finished repairs that this node has started.
 
         Args:
             limit: The maximum number of repairs to return.

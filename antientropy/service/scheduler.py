@@ -181,7 +181,7 @@ class RepairScheduler:
     def annotate(self, summaries: Sequence[RangeSummary]) -> list[RangeSummary]:
         """Add scheduling information to range summaries.
 
-        No range has a due time while the scheduler is paused or stopped. A range whose primary replica is another node
+        No range has a due time while the scheduler is paused or stopped. A range whose repair another node starts
         never has one, and is reported as stalled if its last repair is older than this node's repair period.
 
         Args:

@@ -93,7 +93,7 @@ class ReplicaSummary:
         last_repair = unrepaired_text if self.repaired_at is None else format_age(self.repaired_at, self.now)
         if self.is_incomplete:
             last_repair += "; the latest attempt did not complete"
-        if self.row_count is None:  # Only repairs read the store of a Replicator.
+        if self.row_count is None:  # Only repairs read an ApplicationStore or the store of a Replicator.
             return [format_field("Last repair", last_repair)]
         return [
             format_field("Rows", f"{self.row_count - self.tombstone_count:,}"),

@@ -200,7 +200,8 @@ def _build_forgotten_member(entry: RingMember) -> Member:
 def compute_ownership(replica: DescribeReplicaResponse, view: GetClusterViewResponse) -> dict[str, float]:
     """Return the fraction of all tokens that each endpoint of an unsharded cluster holds, as far as that is known.
 
-    A node knows the shares of the others only if it holds every token, and if repair and gossip use the same addresses.
+    A node knows the shares of the others only if it knows the replicas of every token, and if repair and gossip use the
+    same addresses.
     """
     if view.local_endpoint not in replica.held_ratios:
         return {view.local_endpoint: replica.held_ratio}
