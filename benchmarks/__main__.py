@@ -2,10 +2,10 @@
 
 Each benchmark is also a standalone script with ``--help`` and ``--json``. A full run takes about two hours.
 
-``--write`` stores the results, keeps those of the benchmarks that were not named, and regenerates ``docs/measured.md``,
-its plots and the table in the README. It requires a clean checkout and all peers, and waits for an idle machine before
-each benchmark that measures real time. Results are also kept in ``build/benchmarks``, so that an interrupted run
-continues where it stopped, if the commit is the same.
+``--write`` stores the results, keeps those of the benchmarks that were not named, and regenerates the tables and the
+plots of the documentation. It requires a clean checkout and all peers, and waits for an idle machine before each
+benchmark that measures real time. Results are also kept in ``build/benchmarks``, so that an interrupted run continues
+where it stopped, if the commit is the same.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Render the stored results as the tables of ``docs/measured.md``, its plots and the table in the README.
+"""Render the stored results as plots, and as the tables of ``benchmarks/README.md``, the summary and the README.
 
 ``python -m benchmarks --write`` stores the results and calls this module. After a change to the presentation, run
 ``python -m benchmarks.report``, which measures nothing. Each table replaces the text between ``<!-- NAME -->`` and
@@ -31,8 +31,20 @@ from benchmarks.support.plots import (
 )
 from benchmarks.support.states import Difference
 
-DOCUMENTS: Final = (ROOT / "docs" / "measured.md", ROOT / "README.md")
+DOCUMENTS: Final = (ROOT / "docs" / "measured.md", ROOT / "benchmarks" / "README.md", ROOT / "README.md")
 PLOTS: Final = ROOT / "docs" / "plots"
+#: The benchmarks from which the overview takes its figures.
+OVERVIEW_BENCHMARKS: Final = (
+    "steady_cpu",
+    "digests",
+    "exchange",
+    "processes",
+    "footprint",
+    "detector_quality",
+    "peers",
+    "beside_cassandra",
+    "store",
+)
 #: The names of this project with its default settings. Its variants start with one of them, and are not peers.
 OWN_NAMES: Final = ("gossiper", MONITORS, "kvstore")
 #: Figures that differ by no more than this factor count as a tie, because the factor would be shown as 1.0.
@@ -234,10 +246,12 @@ def build_overview(results: Json) -> str:
     for row in collect_comparisons(results):
         ours, theirs = row.own_figure, row.figures[row.best_peer]
         peer = f"{row.format_figure(theirs)} ({row.best_peer})"
-        cells = f"[{row.title}](#{row.anchor})", row.format_figure(ours), peer, format_verdict(ours, theirs)
+        title = f"[{row.title}](../benchmarks/README.md#{row.anchor})"
+        cells = title, row.format_figure(ours), peer, format_verdict(ours, theirs)
         floor = row.format_figure(row.figures[FLOOR]) if FLOOR in row.figures else "-"
         lines.append(f"| {' | '.join(cells)} | {floor} |")
-    return "\n".join(lines)
+    machines = sorted({format_environment(results[name]["environment"]) for name in OVERVIEW_BENCHMARKS})
+    return "\n\n".join(["\n".join(lines), *(f"> {machine}" for machine in machines)])
 
 
 def _format_readme_row(row: Comparison) -> str:
@@ -250,10 +264,7 @@ def _format_readme_row(row: Comparison) -> str:
 def build_summary(results: Json) -> str:
     """Return the table of the README."""
     rows = [_format_readme_row(row) for row in collect_comparisons(results) if row.is_in_readme]
-    names = "digests", "steady_cpu", "exchange", "beside_cassandra"
-    commits = sorted({results[name]["environment"]["commit"] for name in names})
-    source = f"Each row was measured side by side, at commit {' or '.join(commits)}."
-    return "\n".join([f"| | gossiper | {CASSANDRA.title} |", "| --- | ---: | ---: |", *rows, "", source])
+    return "\n".join([f"| | gossiper | {CASSANDRA.title} |", "| --- | ---: | ---: |", *rows])
 
 
 def build_sections(results: Json) -> dict[str, str]:

@@ -1,5 +1,5 @@
 # Runs an application with web and background workers: kubectl apply -f deploy/application.yaml
-# First build the image and create the Secret shop-secret, as in docs/kubernetes.md. Each container also works alone.
+# First build the image and create the Secret shop-secret, as in docs/deployment.md. Each container also works alone.
 apiVersion: v1
 kind: Service
 metadata:

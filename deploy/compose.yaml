@@ -1,4 +1,4 @@
-# Runs three nodes on one machine. Create the secret as in docs/docker.md, and then run this in the repository root:
+# Runs three nodes on one machine. Create the secret as in docs/deployment.md, and then run this in the repository root:
 # docker compose -f deploy/compose.yaml up
 x-node: &node
   image: gossiper

@@ -1,5 +1,5 @@
 # Runs three nodes from the image that deploy/Dockerfile builds: kubectl apply -f deploy/kubernetes.yaml
-# First create the Secret kvstore-secret, as in docs/kubernetes.md. For cert-manager instead, see kustomization.yaml.
+# First create the Secret kvstore-secret, as in docs/deployment.md. For cert-manager instead, see kustomization.yaml.
 apiVersion: v1
 kind: Service
 metadata:

@@ -232,15 +232,15 @@ def measure_puts(row_count: int, run_count: int, put_count: int, version: int) -
     return compute_medians(runs[1:])
 
 
-#: Each line of the table has a title, the names of a figure, its baseline and their ratio, and a goal.
+#: Each line of the table has a title, and the names of a figure, its baseline and their ratio.
 _LINES: Final = (
-    ("memory per row, bytes", "bytes_per_row", "", "", "under 200"),
-    ("peak memory per row during the start, bytes", "peak_bytes_per_row", "", "", "-"),
-    ("CPU time of a start, against a bare scan, s", "start_seconds", "scan_seconds", "start_ratio", "ratio up to 3"),
-    ("put, against kvstore's, ms", "put_ms", "kvstore_ms", "put_ratio", "-"),
-    ("time of a put in the database's functions, ms", "database_ms", "", "", "-"),
-    ("put without that time, against kvstore's, ms", "own_ms", "kvstore_ms", "own_ratio", "ratio up to 1.5"),
-    ("CPU time of a put on all nodes, with SQLite's, ms", "cpu_ms", "kvstore_cpu_ms", "cpu_ratio", "-"),
+    ("memory per row, bytes", "bytes_per_row", "", ""),
+    ("peak memory per row during the start, bytes", "peak_bytes_per_row", "", ""),
+    ("CPU time of a start, against a bare scan, s", "start_seconds", "scan_seconds", "start_ratio"),
+    ("put, against kvstore's, ms", "put_ms", "kvstore_ms", "put_ratio"),
+    ("time of a put in the database's functions, ms", "database_ms", "", ""),
+    ("put without that time, against kvstore's, ms", "own_ms", "kvstore_ms", "own_ratio"),
+    ("CPU time of a put on all nodes, with SQLite's, ms", "cpu_ms", "kvstore_cpu_ms", "cpu_ratio"),
 )
 
 
@@ -255,8 +255,8 @@ def main() -> None:
     result = {"rows": options.rows} | measure_start(options.rows, options.runs, version)
     log_progress("timing puts")
     result |= measure_puts(options.rows, options.runs, options.puts, version)
-    lines = [[title, *(result.get(name, "-") for name in names), goal] for title, *names, goal in _LINES]
-    header = [f"{options.rows:,} rows", "on SQLite", "baseline", "ratio", "goal"]
+    lines = [[title, *(result.get(name, "-") for name in names)] for title, *names in _LINES]
+    header = [f"{options.rows:,} rows", "on SQLite", "baseline", "ratio"]
     print_result(result, format_table(header, lines), as_json=options.json)
 
 

@@ -1,4 +1,4 @@
-"""Follows docs/celery-and-django.md with real workers, and runs its examples while their workers are replaced."""
+"""Follows the recipes for Celery and Django with real workers, and runs their examples while workers are replaced."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ import pytest
 from celery import Celery
 from example_programs import CLIENT, EXAMPLES, Program, Programs
 from job_drill import JobDrill, replace_job
-from pages import assert_output_matches, find_code_blocks, find_example
+from pages import find_commands, find_example
 from skips import find_program
 
 from gossiper import EndpointDead, Event, GossipConfig, Gossiper, Run
@@ -32,8 +32,9 @@ from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 pytestmark = pytest.mark.slow
 
-PAGE = "celery-and-django.md"
-COMMANDS = "".join(find_code_blocks(PAGE, "sh")).splitlines()
+CELERY, DJANGO = "in-a-web-service.md#Celery", "in-a-web-service.md#Django"
+COMMANDS = find_commands(CELERY) + find_commands(DJANGO)
+START_PROJECT = (sys.executable, "-m", "django", "startproject", "mysite", ".")
 Eventually = Callable[..., None]
 #: A function that asks for the price as many times as there are workers.
 GetPrices = Callable[[], list[dict[str, Any]]]
@@ -142,10 +143,9 @@ def find_command(with_text: str) -> list[str]:
 
 @pytest.fixture(scope="module")
 def redis_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    program, *options = find_command("redis-server")
     with reserve_port() as reserved_port:
         port = str(reserved_port)
-        command = [find_program(program), *(option.replace("6390", port) for option in options)]
+        command = [find_program("redis-server"), "--bind", "127.0.0.1", "--port", port, "--save", ""]
         with subprocess.Popen(command, cwd=tmp_path_factory.mktemp("redis"), stdout=subprocess.PIPE) as server:
             try:
                 assert any(b"Ready to accept" in line for line in server.stdout or ())
@@ -167,18 +167,17 @@ class Project:
         code = f"import os, runpy; os.chdir({str(self._directory)!r}); runpy.run_module({module!r}, {{}}, '__main__')"
         return self._programs.start(name, "-c", code, *arguments)
 
-    def wait_for_runs(self, program: Program, documented: str, *, above_token: int = 0) -> tuple[int, int]:
-        """Wait until one process has logged two runs as the page shows them. Return its ID and its token."""
-        runs: list[tuple[str, str, str]] = []
+    def wait_for_runs(self, program: Program, *, above_token: int = 0) -> tuple[int, int]:
+        """Wait until one process has logged two runs. Return its ID and its token."""
+        runs: list[tuple[str, str]] = []
 
         def has_run_twice() -> bool:
-            lines = re.findall(r"(?m)^(.*process (\d+) .* token (\d+)\n)", program.log)
-            runs[:] = [run for run in lines if int(run[2]) > above_token][-2:]
-            return len(runs) == 2 and runs[0][1:] == runs[1][1:]
+            lines = re.findall(r"process (\d+) .* token (\d+)\n", program.log)
+            runs[:] = [run for run in lines if int(run[1]) > above_token][-2:]
+            return len(runs) == 2 and runs[0] == runs[1]
 
         self._eventually(has_run_twice, "the job runs in one process")
-        (first_line, *_), (second_line, process_id, token) = runs
-        assert_output_matches(documented, first_line + second_line)
+        process_id, token = runs[1]
         return int(process_id), int(token)
 
 
@@ -194,38 +193,36 @@ def drill(tmp_path: Path) -> Iterator[JobDrill]:
 
 
 def test_celery_guide_survives_a_shutdown_and_a_crash(redis_url: str, project: Project, shop: Shop) -> None:
-    output, _ = find_code_blocks(PAGE, "text")
-    source = find_example(PAGE, "Celery(").replace("redis://127.0.0.1:6390", redis_url)
+    source = find_example(CELERY, "Celery(").replace("redis://127.0.0.1:6379", redis_url)
     project.save("tasks.py", source)
     first = project.start("first", *find_command("first@"))
     shop.wait_for_workers(2)
-    _, token = project.wait_for_runs(first, output)
+    _, token = project.wait_for_runs(first)
 
     # The second worker uses the variant that sends the job through the queue, to its only process.
-    variant = re.sub(r"cron=.*\)", "interval_seconds=5)", find_example(PAGE, "report.delay"))
+    variant = re.sub(r"cron=.*\)", "interval_seconds=5)", find_example(CELERY, "report.delay"))
     project.save("tasks.py", re.sub(r"g\.run_periodically.*\n", variant, source))
-    second = project.start("second", *find_command("second@"), "--concurrency", "1")
+    second = project.start("second", *find_command("first@"), "--concurrency", "1", "--hostname", "second@%h")
     shop.wait_for_workers(3)
     assert "writes the report" not in second.log
     first.process.send_signal(signal.SIGINT)
-    process_id, token = project.wait_for_runs(second, output, above_token=token)
+    process_id, token = project.wait_for_runs(second, above_token=token)
     # Celery exits if it loses a process during its startup. That is over, because it has now delivered tasks.
     os.kill(process_id, signal.SIGKILL)
-    project.wait_for_runs(second, output, above_token=token)
+    project.wait_for_runs(second, above_token=token)
 
 
 def test_django_guide_survives_a_crash(project: Project, shop: Shop, tmp_path: Path) -> None:
-    _, output = find_code_blocks(PAGE, "text")
-    for arguments in (["-m", "django", *find_command("startproject")[1:]], find_command("migrate")[1:]):
-        subprocess.run([sys.executable, *arguments], cwd=tmp_path, check=True)
-    project.save("mysite/cluster.py", find_example(PAGE, "clearsessions"))
-    project.save("gunicorn.conf.py", find_example(PAGE, "post_worker_init"))
+    for command in START_PROJECT, (sys.executable, "manage.py", "migrate"):
+        subprocess.run(command, cwd=tmp_path, check=True)
+    project.save("mysite/cluster.py", find_example(DJANGO, "clearsessions"))
+    project.save("gunicorn.conf.py", find_example(DJANGO, "post_worker_init"))
     options = ("--workers", "2", "--preload", "--bind", f"127.0.0.1:{shop.programs.port()}")
     server = project.start("gunicorn", *find_command("mysite.wsgi"), *options)
     shop.wait_for_workers(2)
-    process_id, token = project.wait_for_runs(server, output)
+    process_id, token = project.wait_for_runs(server)
     os.kill(process_id, signal.SIGKILL)
-    assert project.wait_for_runs(server, output, above_token=token)[0] != process_id
+    assert project.wait_for_runs(server, above_token=token)[0] != process_id
 
 
 VIEWS = """
@@ -243,17 +240,17 @@ urlpatterns = [path("", lambda request: JsonResponse(prices.copy()))]
 def test_django_app_can_create_a_map_beside_its_views(
     starter: str, project: Project, shop: Shop, tmp_path: Path, eventually: Eventually
 ) -> None:
-    subprocess.run([sys.executable, "-m", "django", *find_command("startproject")[1:]], cwd=tmp_path, check=True)
-    project.save("mysite/cluster.py", find_example(PAGE, "clearsessions"))
+    subprocess.run(START_PROJECT, cwd=tmp_path, check=True)
+    project.save("mysite/cluster.py", find_example(DJANGO, "clearsessions"))
     project.save("mysite/urls.py", VIEWS)
     with (tmp_path / "mysite/settings.py").open("a") as settings:
-        settings.write(find_example(PAGE, "MIDDLEWARE.insert"))
+        settings.write(find_example(DJANGO, "MIDDLEWARE.insert"))
     port = shop.programs.port()
     if starter == "gunicorn hook":
-        project.save("gunicorn.conf.py", find_example(PAGE, "post_worker_init"))
+        project.save("gunicorn.conf.py", find_example(DJANGO, "post_worker_init"))
     if starter == "lifespan":
         with (tmp_path / "mysite/asgi.py").open("a") as asgi:
-            asgi.write(find_example(PAGE, "django_application"))
+            asgi.write(find_example(DJANGO, "django_application"))
         project.start("server", "uvicorn", "mysite.asgi:application", "--port", str(port))
     else:
         project.start("server", "gunicorn", "mysite.wsgi", "--bind", f"127.0.0.1:{port}")
@@ -269,7 +266,7 @@ def test_django_app_can_create_a_map_beside_its_views(
 
 
 def test_celery_job_survives_a_crash_a_reload_and_a_restart(redis_url: str, drill: JobDrill, tmp_path: Path) -> None:
-    source = find_example(PAGE, "Celery(").replace("redis://127.0.0.1:6390", redis_url)
+    source = find_example(CELERY, "Celery(").replace("redis://127.0.0.1:6379", redis_url)
     (tmp_path / "tasks.py").write_text(replace_job(source))
     # Celery reloads by executing its own command line, and exits if it loses a process before it is ready.
     program, *arguments = find_command("first@")
@@ -277,9 +274,9 @@ def test_celery_job_survives_a_crash_a_reload_and_a_restart(redis_url: str, dril
 
 
 def test_gunicorn_job_survives_a_crash_a_reload_and_a_restart(drill: JobDrill, tmp_path: Path) -> None:
-    subprocess.run([sys.executable, "-m", "django", *find_command("startproject")[1:]], cwd=tmp_path, check=True)
-    (tmp_path / "mysite/cluster.py").write_text(replace_job(find_example(PAGE, "clearsessions")))
-    (config := tmp_path / "gunicorn.conf.py").write_text(find_example(PAGE, "post_worker_init"))
+    subprocess.run(START_PROJECT, cwd=tmp_path, check=True)
+    (tmp_path / "mysite/cluster.py").write_text(replace_job(find_example(DJANGO, "clearsessions")))
+    (config := tmp_path / "gunicorn.conf.py").write_text(find_example(DJANGO, "post_worker_init"))
     options = ("--workers", "2", "--config", str(config), "--bind", f"127.0.0.1:{drill.programs.port()}")
     drill.run("-m", *find_command("mysite.wsgi"), *options)
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -15,12 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pages import find_example, find_files, read_page
+from pages import find_example, find_files
 from replicated_dicts import HOUR, Store
 from sharded_nodes import KEYS, ShardedCluster, in_cluster
 
 from antientropy.sharding.errors import RequestError
-from benchmarks.support.common import RESULTS
 from gossiper import AsyncGossiper, CallError, ConfigError, GossipConfig, Gossiper, Run, Tenure
 from gossiper.testing import MemoryCluster, run
 from gossiper_tools.kvstore.devcluster.children import reserve_port
@@ -30,15 +27,6 @@ pytestmark = pytest.mark.slow
 
 PAGE = "data-centers.md"
 CENTERS = ("east", "west", "north")
-#: The name of each row of the guide's table in the result of the benchmark.
-FIGURE_BY_ROW = {
-    "All members notice the failure after": "known_seconds",
-    "Healthy members convicted in their own center": "convicted_in_own_center",
-    "Cluster-wide job without a leader": "cluster_job_no_leader_seconds",
-    "Cluster-wide job with two leaders": "cluster_job_two_leaders_seconds",
-    "That center's job without a leader": "own_job_no_leader_seconds",
-    "Time to heal": "heal_seconds",
-}
 
 
 @pytest.fixture
@@ -49,17 +37,6 @@ def stack() -> Iterator[ExitStack]:
 
 def reserve_address(stack: ExitStack) -> str:
     return f"127.0.0.1:{stack.enter_context(reserve_port())}"
-
-
-def test_figures_are_those_of_the_recorded_run() -> None:
-    result, page = json.loads(RESULTS.read_text())["data_centers"], read_page(PAGE)
-    rows = re.findall(r"(?m)^\| (.+) \| ([\d.]+)(?: s)? \| ([\d.]+)(?: s)? \|$", page)
-    documented = {FIGURE_BY_ROW[title]: (float(cut), float(lost)) for title, cut, lost in rows}
-    assert documented == {name: (result["cut"][name], result["lost"][name]) for name in FIGURE_BY_ROW.values()}
-    idle = result["traffic"]["idle"]
-    assert re.findall(r"(\d+)\s+members", page) == [str(result["members"])]
-    assert re.findall(r"(\d+) %", page) == [str(idle["wan_percent"])]
-    assert re.findall(r"(\d+) B/s", page) == [str(idle["wan_bytes_per_second"])]
 
 
 def test_each_center_has_its_own_members_and_its_own_leader(

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 Eventually = Callable[..., None]
 
 WEB_FILES = find_files("in-a-web-service.md")
-DJANGO_PAGE = "celery-and-django.md"
+DJANGO_PAGE = "in-a-web-service.md#Django"
 MODULES = {"fastapi": "shop.py", "flask": "catalog.py", "django": "mysite/cluster.py"}
 DEVELOPMENT_SERVERS = {
     "fastapi": "-m uvicorn shop:app --reload --port {port}",

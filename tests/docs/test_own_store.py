@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import socket
 import sqlite3
+import threading
 import time
 import uuid
 from collections.abc import Iterator
@@ -34,8 +35,8 @@ def load_recipe(text: str, page: str = "own-store.md", /, **names: Any) -> dict[
 
 def load_toy_store(replicator: Replicator) -> dict[str, Any]:
     """Return the rows and the function ``put`` of the toy store."""
-    names: dict[str, Any] = {"replicator": replicator}
-    exec(find_example("own-store.md", "USAGE").partition("g = Gossiper")[0], names)
+    names: dict[str, Any] = {"replicator": replicator, "threading": threading}
+    exec(find_example("own-store.md", 'Gossiper("toy")').partition("g = Gossiper")[0], names)
     return {name: names[name] for name in ("replicator", "rows", "put")}
 
 

@@ -19,7 +19,8 @@ from gossiper_tools.kvstore.cli import kvstore
 from gossiper_tools.nodetool.main import nodetool
 from scripts import docs
 
-ALL_PAGES = sorted(str(path.relative_to(ROOT)) for folder in (ROOT, ROOT / "docs") for path in folder.glob("*.md"))
+FOLDERS = ROOT, ROOT / "docs", ROOT / "benchmarks"
+ALL_PAGES = sorted(str(path.relative_to(ROOT)) for folder in FOLDERS for path in folder.glob("*.md"))
 #: The pages to check. The changelog is excluded because it also mentions removed features.
 PAGES = [name for name in ALL_PAGES if name != "CHANGELOG.md"]
 PROGRAMS = {"gossiper": gossiper, "kvstore": kvstore, "nodetool": nodetool}
@@ -105,7 +106,7 @@ def test_documented_commands_and_options_exist(name: str) -> None:
     text = (ROOT / name).read_text()
     code = "".join(re.findall(r"(?s)```\w*\n(.*?)```", text)).replace("\\\n", " ")
     programs = "|".join(PROGRAMS)
-    lines = re.findall(rf"(?m)^(?:\$ )?((?:{programs}) .*?)(?: *[|>;#&].*)?$", code)
+    lines = re.findall(rf"(?m)(?:^|^\$ |/bin/)((?:{programs}) .*?)(?: *[|>;#&].*)?$", code)
     lines += re.findall(rf"`((?:{programs}) [^`|>]*)", text)
     for line in lines:
         program, *words = shlex.split(line)

@@ -115,7 +115,8 @@ def test_ring_keeps_three_copies_through_the_steps_of_the_guide(start: Start, ev
 
     fifth = start()
     assert fifth.count() == 3 * KEY_COUNT - count_copies() > 0
-    assert_output_matches(documented["python examples/ring_store.py"], fifth.read_last_lines(2))
+    for sessions in documented, dict(find_sessions("../README.md")):
+        assert_output_matches(sessions["python examples/ring_store.py"], fifth.read_last_lines(2))
 
     output = fifth.run_nodetool("nodetool decommission")
     assert_output_matches(documented["nodetool -p 7004 decommission"], fifth.errors + output)
@@ -138,9 +139,6 @@ def test_ring_keeps_three_copies_through_the_steps_of_the_guide(start: Start, ev
     third.process.wait()
     nodes[2] = third = start(third.endpoint)
     assert third.count() == KEY_COUNT
-    assert_output_matches(
-        dict(find_sessions("../README.md"))["python examples/ring_store.py"], third.read_last_lines(2)
-    )
     assert count_copies() == 3 * KEY_COUNT
     assert [third.query(f"get k{number}") for number in range(3)] == ["new", "None", "old"]
 

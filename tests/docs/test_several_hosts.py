@@ -1,4 +1,4 @@
-"""Follows docs/several-hosts.md, with a loopback address for each host."""
+"""Follows the recipe for several hosts in docs/deployment.md, with a loopback address for each host."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pages import find_commands
 
 pytestmark = pytest.mark.slow
 
-PAGE = "several-hosts.md"
+PAGE = "deployment.md#Several hosts"
 HOSTS = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 
 

@@ -1,4 +1,4 @@
-"""Runs the programs in docs/tuning.md in virtual time."""
+"""Checks the advice of docs/tuning.md in virtual time."""
 
 from __future__ import annotations
 
@@ -7,27 +7,43 @@ from itertools import product
 from typing import Any
 
 import pytest
-from pages import assert_output_matches, find_code_blocks, parse_session
 
 from gossiper import EndpointDead, Event
 from gossiper.testing import MemoryCluster, run
 
 pytestmark = pytest.mark.slow
 
-PAGE = "tuning.md"
-#: The source and the documented output of each program, by the command that runs it.
-PROGRAMS = {
-    command: (source, output)
-    for source, session in zip(find_code_blocks(PAGE), find_code_blocks(PAGE, "console"), strict=True)
-    for command, output in parse_session(session)
-}
 
+@pytest.mark.parametrize(
+    ("settings", "crash_seconds", "silence_seconds"),
+    [
+        ({}, 0.8, 3.6),
+        ({"acceptable_pause_seconds": 15}, 0.8, 15.6),
+        ({"phi_threshold": 16}, 0.8, 3.8),
+        ({"interval_seconds": 0.25}, 0.2, 3.3),
+        ({"interval_seconds": 0.25, "acceptable_pause_seconds": 0.5}, 0.2, 0.8),
+    ],
+)
+def test_interval_decides_the_detection_of_a_crash_and_pause_that_of_silence(
+    settings: dict[str, Any], crash_seconds: float, silence_seconds: float
+) -> None:
+    async def scenario() -> None:
+        async with MemoryCluster(**settings) as cluster:
+            *survivors, crashed, silent = [await cluster.start_node() for _ in range(5)]
+            await asyncio.sleep(10)  # The members collect some heartbeats first.
+            virtual_clock = asyncio.get_running_loop().time
 
-@pytest.mark.parametrize("command", PROGRAMS)
-def test_program_prints_the_documented_output(command: str, capsys: pytest.CaptureFixture[str]) -> None:
-    source, output = PROGRAMS[command]
-    exec(source, {})
-    assert_output_matches(output, capsys.readouterr().out, exact=True)
+            async def measure_detection(endpoint: str) -> float:
+                start = virtual_clock()
+                await cluster.wait_until(lambda: not any(g.is_alive(endpoint) for g in survivors))
+                return round(virtual_clock() - start, 1)
+
+            await cluster.kill(crashed)
+            assert await measure_detection(crashed.endpoint) == crash_seconds
+            cluster.network.hang(silent.endpoint)
+            assert await measure_detection(silent.endpoint) == silence_seconds
+
+    run(scenario())
 
 
 @pytest.mark.parametrize(

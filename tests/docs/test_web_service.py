@@ -55,7 +55,7 @@ def programs(tmp_path: Path) -> Iterator[Programs]:
 
 def find_command(program: str, replacements: dict[str, str]) -> list[str]:
     """Return the arguments of ``python`` that run the page's command for ``program``, with patterns replaced."""
-    (command,) = (line for line in find_commands(PAGE) if line.startswith(f"{program} "))
+    command = next(line for line in find_commands(PAGE) if line.startswith(f"{program} "))
     for pattern, replacement in replacements.items():
         command = re.sub(pattern, replacement, command)
     return ["-m", *shlex.split(command)]
@@ -77,13 +77,16 @@ def test_fastapi_workers_are_members_that_nodetool_lists(programs: Programs, ope
     port = programs.port()
     programs.start("uvicorn", *find_command("uvicorn", {"8000": str(port)}))
     endpoint = wait_for_members(8000, port)[0]
-    guide = open_page(PAGE)
-    guide.default_options = {"nodetool": ["-p", endpoint.rpartition(":")[2]]}  # These workers use reserved ports.
-    guide.run("nodetool", retry=True)
+    status = f"nodetool -h {endpoint} status"  # These workers use reserved ports.
+    wait_for_output(
+        "...\nUN 127.0.0.1:1 ? ? 0123456789 rack1\n" * 2 + "...", lambda: open_page(PAGE).execute(status)[1]
+    )
 
 
 def test_uvicorn_job_survives_a_crash_a_reload_and_a_restart(programs: Programs, tmp_path: Path) -> None:
-    (tmp_path / "shop.py").write_text(replace_job(find_files(PAGE)["shop.py"] + find_example(PAGE, "write_report")))
+    (tmp_path / "shop.py").write_text(
+        replace_job(find_files(PAGE)["shop.py"] + find_example(PAGE, "async def write_report"))
+    )
     # On a busy machine, uvicorn would kill a worker that is slow to start.
     command = find_command("uvicorn", {"8000": f"{programs.port()} --timeout-worker-healthcheck 30"})
     JobDrill(tmp_path, programs).run(*command)
@@ -92,7 +95,9 @@ def test_uvicorn_job_survives_a_crash_a_reload_and_a_restart(programs: Programs,
 async def test_nightly_job_is_accepted_and_prints_its_period(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (path := tmp_path / "shop.py").write_text(find_files(PAGE)["shop.py"] + find_example(PAGE, "write_report"))
+    (path := tmp_path / "shop.py").write_text(
+        find_files(PAGE)["shop.py"] + find_example(PAGE, "async def write_report")
+    )
     await runpy.run_path(str(path))["write_report"](Run("report", 1, datetime(2026, 1, 2, 3, tzinfo=UTC), 1))
     assert "2026-01-02" in capsys.readouterr().out
 

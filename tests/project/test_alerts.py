@@ -78,7 +78,7 @@ def test_alerts_fire_for_unhealthy_nodes_only(tmp_path: Path) -> None:
 
 
 def test_healthy_cluster_neither_hides_nor_shares_the_alerts_of_another(tmp_path: Path) -> None:
-    scraping, (replacement,) = map(yaml.safe_load, find_code_blocks("metrics.md", "yaml")[1:])
+    scraping, (replacement,) = map(yaml.safe_load, find_code_blocks("metrics.md", "yaml"))
     first, second = (entry["labels"]["cluster"] for entry in scraping["scrape_configs"][0]["static_configs"])
     rules = yaml.safe_load(RULES_PATH.read_text())
     for group in rules["groups"]:

@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks import __main__ as runner
 from benchmarks import report
-from benchmarks.support.common import RESULTS, Json
+from benchmarks.support.common import RESULTS, ROOT, Json
 from benchmarks.support.plots import LIBRARY_COLORS
 
 pytestmark = pytest.mark.slow
@@ -28,12 +28,19 @@ def test_stored_results_can_be_rendered(tmp_path: Path) -> None:
         assert len(set.union(*(colors[library] for library in LIBRARY_COLORS))) == len(LIBRARY_COLORS), colors
 
 
-def test_overview_is_current_and_links_to_sections() -> None:
-    overview = report.build_overview(json.loads(RESULTS.read_text()))
-    page = report.DOCUMENTS[0].read_text()
-    assert overview in page, "run python -m benchmarks.report"
-    anchors = {title.lower().replace(" ", "-") for title in re.findall(r"(?m)^## (.+)", page)}
-    assert set(re.findall(r"\]\(#(.+?)\)", overview)) <= anchors
+@pytest.mark.parametrize("document", report.DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+def test_document_has_the_stored_results(document: Path) -> None:
+    text, sections = document.read_text(), report.build_sections(json.loads(RESULTS.read_text()))
+    assert "<!-- end -->" in text
+    assert text == report.replace_sections(text, sections), "run python -m benchmarks.report"
+
+
+def test_overview_names_the_commit_of_each_of_its_benchmarks() -> None:
+    names = report.OVERVIEW_BENCHMARKS
+    results = {name: result for name, result in json.loads(RESULTS.read_text()).items() if name in names}
+    for name, result in results.items():
+        result["environment"]["commit"] = name
+    assert sorted(re.findall(r"commit (\w+)", report.build_overview(results))) == sorted(names)
 
 
 @pytest.mark.parametrize(

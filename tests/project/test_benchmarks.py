@@ -461,14 +461,6 @@ def test_fanout_of_two_takes_at_most_two_thirds_of_the_rounds() -> None:
     assert run_virtual(measure_rounds(2)) <= 2 / 3 * run_virtual(measure_rounds(1))
 
 
-@pytest.mark.parametrize("members", [10, 100, 1000])
-def test_tuning_guide_quotes_the_stored_rounds(members: int) -> None:
-    cases = json.loads(RESULTS.read_text())["spread"]["cases"]
-    cells = [f"{case['rounds']:.1f}" for case in cases if case["members"] == members and case["method"] != "rumour"]
-    row = f"| {members:,} | {math.log2(members):.1f} | {' | '.join(cells)} |"
-    assert row in (ROOT / "docs" / "tuning.md").read_text()
-
-
 @pytest.mark.soak
 def test_spread_compares_the_methods_and_draws_both_plots(tmp_path: Path) -> None:
     cases = run_benchmark("spread", "--members=10", f"--plots={tmp_path}")["cases"]

@@ -37,6 +37,9 @@ MANIFESTS: dict[str, Any] = {
 }
 POD = MANIFESTS["StatefulSet"]["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
+DOCKER_GUIDE, KUBERNETES_GUIDE, SYSTEMD_GUIDE = (
+    f"deployment.md#{name}" for name in ("Docker", "Kubernetes", "systemd")
+)
 COMPOSE = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
 SERVICES: dict[str, Any] = COMPOSE["services"]
 
@@ -82,7 +85,7 @@ def test_nodes_in_docker_find_each_other(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_nodes_in_docker_use_a_mounted_secret(monkeypatch: pytest.MonkeyPatch, secret_file: Path) -> None:
     ((secret_name, source),) = COMPOSE["secrets"].items()
-    assert f"gossiper secret > deploy/{source['file']}\n" in read_page("docker.md")
+    assert f"gossiper secret > deploy/{source['file']}\n" in read_page(DOCKER_GUIDE)
     assert f"/deploy/{Path(source['file']).parent}/" in (ROOT / ".gitignore").read_text().splitlines()
     for service in SERVICES.values():
         assert service["secrets"] == [secret_name]
@@ -143,7 +146,7 @@ def test_clients_in_kubernetes_are_sent_to_pods_that_are_ready() -> None:
     (port,) = service["spec"]["ports"]
     assert not service["spec"].get("publishNotReadyAddresses")
     assert {"name": "clients", "containerPort": port["port"]} in CONTAINER["ports"]
-    addresses = re.findall(r"[\w-]+:9042", (ROOT / "docs" / "kubernetes.md").read_text())
+    addresses = re.findall(r"[\w-]+:9042", read_page(KUBERNETES_GUIDE))
     assert set(addresses) == {f"{service['metadata']['name']}:{port['port']}"}
 
 
@@ -160,15 +163,15 @@ def test_systemd_unit_and_node_settings_are_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, secret_file: Path
 ) -> None:
     unit = (DEPLOY / "kvstore.service").read_text()
-    (settings,) = find_code_blocks("systemd.md", "toml")
+    (settings,) = find_code_blocks(SYSTEMD_GUIDE, "toml")
     (tmp_path / "node.toml").write_text(settings)
     ((credential, source),) = re.findall(r"(?m)^LoadCredential=(\w+):(.*)", unit)
-    assert f"/dev/stdin {source}\n" in read_page("systemd.md")
+    assert f"/dev/stdin {source}\n" in read_page(SYSTEMD_GUIDE)
     paths = {"/etc/kvstore.toml": tmp_path / "node.toml", f"${{CREDENTIALS_DIRECTORY}}/{credential}": secret_file}
     program, *argv = re.findall(r"(?m)^ExecStart=(.*)", unit)[0].split()
     config = parse_serve_command(["kvstore", *(str(paths.get(word, word)) for word in argv)], monkeypatch)
     assert_uses_secret(config, secret_file)
-    assert f"nodetool -h {config.listen.removesuffix(':7000')} --secret-file {source} " in read_page("systemd.md")
+    assert f"nodetool -h {config.listen.removesuffix(':7000')} --secret-file {source} " in read_page(SYSTEMD_GUIDE)
     assert str(config.data_dir) == "/var/lib/" + re.findall(r"(?m)^StateDirectory=(.*)", unit)[0]
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not installed")
@@ -180,8 +183,8 @@ def test_systemd_unit_and_node_settings_are_valid(
 
 
 def test_application_in_docker_is_consistent(monkeypatch: pytest.MonkeyPatch, secret_file: Path) -> None:
-    variables = dict(re.findall(r"-e (\w+)=(\S+)", read_page("docker.md").replace("$name", "shop-1")))
-    (path,) = re.findall(r"--mount .*target=([^,]+)", read_page("docker.md"))
+    variables = dict(re.findall(r"-e (\w+)=(\S+)", read_page(DOCKER_GUIDE).replace("$name", "shop-1")))
+    (path,) = re.findall(r"--mount .*target=([^,]+)", read_page(DOCKER_GUIDE))
     for name, value in variables.items():
         monkeypatch.setenv(name, value.replace(path, str(secret_file)))
     config = GossipConfig.from_env(cluster_name="shop", listen="127.0.0.1:0")
@@ -191,7 +194,7 @@ def test_application_in_docker_is_consistent(monkeypatch: pytest.MonkeyPatch, se
 
 
 def test_application_image_has_the_programs_of_the_deployment() -> None:
-    (image,) = find_code_blocks("docker.md", "dockerfile")
+    (image,) = find_code_blocks(DOCKER_GUIDE, "dockerfile")
     web, worker = APPLICATION["Deployment", "shop"]["spec"]["template"]["spec"]["containers"]
     assert json.loads(re.findall(r"(?m)^CMD (.*)", image)[0]) == re.split("[ =]", " ".join(web["command"]))
     assert re.findall(r"examples/(\S+)", image) == [web["command"][1].replace(":app", ".py"), worker["command"][1]]
@@ -219,7 +222,7 @@ def test_application_has_30_seconds_to_stop() -> None:
     pod = APPLICATION["Deployment", "shop"]["spec"]["template"]["spec"]
     hook_seconds = pod["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"]
     assert pod["terminationGracePeriodSeconds"] - hook_seconds >= 30
-    (docker_seconds,) = re.findall(r"docker run .*--stop-timeout (\d+)", read_page("docker.md"))
+    (docker_seconds,) = re.findall(r"docker run .*--stop-timeout (\d+)", read_page(DOCKER_GUIDE))
     assert int(docker_seconds) >= 30
 
 
@@ -230,14 +233,14 @@ def test_old_and_new_application_pods_overlap() -> None:
     assert deployment["minReadySeconds"] >= 30, "CoreDNS commonly caches an answer for 30 seconds"
 
 
-@pytest.mark.parametrize("name", ["docker.md", "kubernetes.md", "systemd.md"])
+@pytest.mark.parametrize("name", [DOCKER_GUIDE, KUBERNETES_GUIDE, SYSTEMD_GUIDE])
 def test_shell_blocks_are_valid(name: str) -> None:
     """Docker, Kubernetes and systemd are not available here, so check the syntax, the files and our own commands."""
     script = "".join(find_code_blocks(name, "sh"))
     subprocess.run(["sh", "-n"], input=script, text=True, check=True)
     assert [path for path in re.findall(r"deploy/(?!private)\S+", script) if not (ROOT / path).exists()] == []
     assert set(re.findall(r"compose.yaml exec (\w+)", script)) <= set(SERVICES)
-    commands = re.findall(r"(?m)[ /](kvstore|nodetool) ((?:put|get|status|drain)\b[^;\n]*)", script)
+    commands = re.findall(r"(?m)[ /](kvstore|nodetool) ((?:-\S+ \S+ )*(?:put|status)\b.*)", script)
     assert commands
     for program, arguments in commands:
         main = cli.main if program == "kvstore" else nodetool

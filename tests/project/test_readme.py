@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 from example_programs import Programs
 from page_runner import OpenPage, wait_for_output
-from pages import ROOT, assert_output_matches, find_example, find_files, find_sessions
+from pages import ROOT, assert_output_matches, find_files, find_sessions
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +28,6 @@ Eventually = Callable[..., None]
 
 def test_toy_store_is_replicated_as_shown(eventually: Eventually) -> None:
     example = ROOT / "examples" / "toy_store.py"
-    assert find_example(README_PATH, "Replicator(").partition("\n")[2] in example.read_text()
     with ExitStack() as exit_stack:
         first, second = (
             exit_stack.enter_context(
@@ -121,7 +120,6 @@ def test_killed_node_is_explained_and_repaired(
     assert guide.execute(readme.take("--wait-alive")[0])[0] == 0
     repair_output = guide.run("nodetool repair")
     assert re.search(r"Rows streamed +: 1\n", repair_output)
-    assert re.search(r"Comparison bytes +: [34]\d,\d{3} ", repair_output), "the README gives 30 to 50 kB"
     guide.run("--consistency local", exact=True)
 
     # The README shows two of the same steps.

@@ -96,7 +96,7 @@ async def test_application_uses_every_service(
 
 
 def read_excluded_services() -> str:
-    (block,) = find_code_blocks("tracing.md", "sh")
+    (block,) = find_code_blocks("metrics.md#Tracing", "sh")
     return subprocess.check_output(["sh", "-c", f"{block}printenv {EXCLUSION_VARIABLE}"], text=True).strip()
 
 

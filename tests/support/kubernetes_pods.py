@@ -250,7 +250,7 @@ def can_write(address: str, **credentials: Any) -> bool:
 
 
 def check_pods_with_secret(directory: Path, stack: ExitStack) -> None:
-    guide = (DEPLOY.parent / "docs" / "kubernetes.md").read_text()
+    guide = (DEPLOY.parent / "docs" / "deployment.md").read_text()
     ((name, key),) = re.findall(r"kubectl create secret generic (kvstore\S+) --from-file=(\w+)=", guide)
     secret_file = directory / name / key
     secret_file.parent.mkdir()
@@ -303,7 +303,7 @@ def check_pods_with_certificates(directory: Path, stack: ExitStack) -> None:
 
 def project_deny_list(stateful_set: Any, directory: Path, text: str) -> None:
     """Add the ConfigMap that the guide creates to the projected volume of the pods."""
-    guide = (DEPLOY.parent / "docs" / "kubernetes.md").read_text()
+    guide = (DEPLOY.parent / "docs" / "deployment.md").read_text()
     ((name, key),) = re.findall(r"kubectl create configmap (\S+) --from-file=(\S+)", guide)
     (volume,) = stateful_set["spec"]["template"]["spec"]["volumes"]
     assert {"configMap": {"name": name, "optional": True}} in volume["projected"]["sources"]
@@ -328,7 +328,7 @@ class ApplicationPod:
         self._processes = [self._start(container, secret, stack) for container in self._containers]
 
     def _start(self, container: Any, secret: str, stack: ExitStack) -> subprocess.Popen[bytes]:
-        guide = (DEPLOY.parent / "docs" / "kubernetes.md").read_text()
+        guide = (DEPLOY.parent / "docs" / "deployment.md").read_text()
         variables = {"XDG_STATE_HOME": str(self._directory), "GOSSIPER_INTERVAL_SECONDS": "0.2"}
         for item in container["env"]:
             match item.get("valueFrom"):

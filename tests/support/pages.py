@@ -9,9 +9,14 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def read_page(name: str) -> str:
-    """Return the text of the page ``name``, which is in ``docs`` or in the repository root."""
-    path = ROOT / "docs" / name
-    return (path if path.exists() else ROOT / name).read_text()
+    """Return the text of the page ``name``, which is in ``docs`` or in the repository root.
+
+    A name such as ``deployment.md#Docker`` selects the section with that second-level heading.
+    """
+    file, _, heading = name.partition("#")
+    path = ROOT / "docs" / file
+    text = (path if path.exists() else ROOT / file).read_text()
+    return text.split(f"\n## {heading}\n")[1].partition("\n## ")[0] if heading else text
 
 
 def find_code_blocks(name: str, language: str = "python") -> list[str]:

@@ -316,8 +316,8 @@ async def test_slow_function_blocks_neither_gossip_nor_a_stop(
 def test_toy_store_works_as_the_guide_shows(host: Host, eventually: Callable[..., None]) -> None:
     example = EXAMPLES / "toy_store.py"
     code = find_code_blocks("own-store.md")[0]
-    assert example.read_text().endswith(code)
-    assert len(list(filter(None, code.splitlines()))) <= 35
+    assert code in example.read_text()
+    assert len(list(filter(None, example.read_text().partition("import signal")[2].splitlines()))) <= 35
     host.use_default_ports()
     host.target = ["--cluster", "toy"]
     nodes = [host.start(example) for _ in range(2)]
