@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
-
-# isort: split
-
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import wraps
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar

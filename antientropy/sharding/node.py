@@ -19,10 +19,6 @@ Module               Responsibility
 
 from __future__ import annotations
 
-import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
-
-# isort: split
-
 import asyncio
 import logging
 import time

@@ -11,13 +11,8 @@ An optional fourth file is the deny list (see :mod:`peerkit.tls.deny_list`).
 from __future__ import annotations
 
 import codecs
-import re
-
-import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
-
-# isort: split
-
 import logging
+import re
 import ssl
 import threading
 import time

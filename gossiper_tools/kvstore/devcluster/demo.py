@@ -6,10 +6,6 @@ the check fails.
 
 from __future__ import annotations
 
-import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
-
-# isort: split
-
 import json
 import re
 import shutil

@@ -168,19 +168,6 @@ def test_active_fork_handlers_are_respected_and_reported_once(usage: str, settin
     assert result.stdout.strip() == setting
 
 
-@pytest.mark.parametrize("module", ["gossiper.transport.grpc", "peerkit.tls.credentials", "antientropy.service.api"])
-def test_variable_is_set_while_grpc_is_imported(module: str) -> None:
-    """Older versions of grpcio read the variable on import."""
-    program = f"""
-import sys
-events = []
-sys.addaudithook(lambda event, arguments: event in ("import", "os.putenv") and events.append(arguments[0]))
-import {module}
-assert events.index(b"{FORK_VARIABLE}") < events.index("grpc._cython.cygrpc")
-"""
-    run("-c", program)
-
-
 PRELOAD = """
 import sys
 from gossiper import GossipConfig
