@@ -1,9 +1,10 @@
 """Carts in SQLite files, with three copies of each. Run it in several terminals, as docs/sharded-store.md shows."""
 
+import signal
 import sqlite3
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 
 from sqlite_system_table import SystemTable
@@ -36,7 +37,8 @@ rows = ApplicationRowStore(
 g = Gossiper("shop", listen=f"127.0.0.1:{port}", seeds=["127.0.0.1:7000", "127.0.0.1:7001"])
 carts = ShardedStore(g, "carts", rows)
 
-with g:
+signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop as after Ctrl-C.
+with suppress(KeyboardInterrupt), g:
     print(f"serving {path} at {g.endpoint}", flush=True)
     for line in sys.stdin:
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import shutil
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -120,3 +121,7 @@ def test_rows_survive_the_steps_of_the_guide(cluster: Cluster, eventually: Calla
     assert_output_matches(documented, cluster.run_nodetool("-p 7003 decommission"))
     assert "repeat the request" in cluster.get(3, NAMES[0])
     wait_for_three_copies("1 pear", 3)
+
+    for number, stop_signal in enumerate((signal.SIGINT, signal.SIGTERM)):
+        cluster.members[number].send_signal(stop_signal)
+        assert cluster.members[number].wait(60) == 0, "the example must stop cleanly"
