@@ -462,7 +462,7 @@ class RosterExchange:
                     "restart one of them with the other's"
                 )
         if len(roster.staying_members) < (required := count_majority(roster.replication_factor)):
-            return f"waiting for {required} nodes to join; the roster lists {len(roster.staying_members)} so far"
+            return f"waiting for {required} nodes in all, of which {len(roster.staying_members)} joined so far"
         for view in gossiper.members():
             if view.host_id in self._other_factors:
                 continue
