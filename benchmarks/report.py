@@ -197,7 +197,7 @@ def _compare_replicas(results: Json) -> list[Comparison]:
             {case["peer"]: case["bytes"] for case in _select(results["peers"]["differences"], differences=1000)},
         ),
         Comparison(
-            "Traffic to repair 200 missed rows of 200,000 (`kvstore` against an incremental repair)",
+            "Traffic to repair 200 missed rows of 200,000 (`kvstore`, and Cassandra's incremental repair)",
             "beside-a-running-cassandra",
             format_bytes,
             collect_repairs(200, "bytes"),
