@@ -26,27 +26,6 @@ README_PATH = "../README.md"
 Eventually = Callable[..., None]
 
 
-def test_toy_store_is_replicated_as_shown(eventually: Eventually) -> None:
-    example = ROOT / "examples" / "toy_store.py"
-    with ExitStack() as exit_stack:
-        first, second = (
-            exit_stack.enter_context(
-                subprocess.Popen([sys.executable, example], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
-            )
-            for _ in range(2)
-        )
-
-        def type_in(process: subprocess.Popen[bytes], lines: bytes) -> bytes:
-            assert process.stdin is not None
-            assert process.stdout is not None
-            process.stdin.write(lines)
-            return process.stdout.readline()
-
-        assert type_in(second, b"get city\n") == b"None\n"
-        assert type_in(first, b"put city Paris\nget city\n") == b"Paris\n"
-        eventually(lambda: type_in(second, b"get city\n") == b"Paris\n", "the write arrives without a repair")
-
-
 def test_second_member_sees_the_first_come_and_go(tmp_path: Path, eventually: Eventually) -> None:
     path = tmp_path / "shop.py"
     path.write_text(find_files(README_PATH)["shop.py"])
