@@ -7,12 +7,15 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 
 import pytest
+from commands import call_nodetool
+from effort import scale_for_soak
 from example_programs import EXAMPLES
 from pages import assert_output_matches, find_sessions
 
@@ -23,6 +26,8 @@ pytestmark = pytest.mark.slow
 
 PAGE = "repair.md"
 KEY_COUNT = 200
+#: The pause between two gets, without which a reader would use a whole core for as long as the ring changes.
+PAUSE_SECONDS = 0.02 / scale_for_soak(1)
 Eventually = Callable[..., None]
 
 
@@ -62,11 +67,10 @@ class Node:
         return "\n".join(self.log.read_text().splitlines()[-count:])
 
     def run_nodetool(self, command: str, status: int = 0) -> str:
-        arguments = [sys.executable, "-m", "gossiper_tools.nodetool", "-h", self.endpoint, *command.split()[1:]]
-        result = subprocess.run(arguments, capture_output=True, text=True, timeout=60, check=False)
-        assert result.returncode == status, result.stdout + result.stderr
-        self.errors = result.stderr
-        return result.stdout
+        result = call_nodetool("-h", self.endpoint, *command.split()[1:])
+        assert result.status == status, result
+        self.errors = result.err
+        return result.out
 
 
 Start = Callable[..., Node]
@@ -198,7 +202,9 @@ def test_no_get_misses_while_three_nodes_join_and_three_leave(start: Start) -> N
                 replies.append(line)
                 assert reader.process.stdout is not None
                 reader.process.stdout.readline()
-            if number >= KEY_COUNT and is_done():
+            if not is_done():
+                time.sleep(PAUSE_SECONDS)
+            elif number >= KEY_COUNT:
                 break
         assert is_done()
         assert set(replies) == {"v"}

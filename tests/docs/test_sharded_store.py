@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from commands import call_nodetool
 from example_programs import EXAMPLES
 from namespaces import require_loopback_network
 from pages import assert_output_matches
@@ -58,10 +59,9 @@ class Cluster:
             return [items for (items,) in db.execute("SELECT items FROM carts")]
 
     def run_nodetool(self, command: str) -> str:
-        arguments = [sys.executable, "-m", "gossiper_tools.nodetool", "-h", self.host, *command.split()]
-        result = subprocess.run(arguments, capture_output=True, text=True, timeout=120, check=False)
-        assert result.returncode == 0, result.stdout + result.stderr
-        return result.stdout
+        result = call_nodetool("-h", self.host, *command.split())
+        assert result.status == 0, result
+        return result.out
 
 
 @pytest.fixture

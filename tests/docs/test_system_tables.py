@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 import runpy
 import sqlite3
-import subprocess
-import sys
 import threading
 import uuid
 from collections.abc import Callable, Iterator
@@ -17,6 +15,7 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from commands import call_nodetool
 from example_programs import EXAMPLES, Programs
 from postgres import run_postgres
 from releases import extract_last_release
@@ -78,8 +77,7 @@ def test_database_of_the_last_release_keeps_its_name_and_then_its_cluster(
             node = programs.start(uuid.uuid4().hex, "-c", run, str(root / example), location)
             eventually(lambda: re.search(r" at 127.0.0.1:\d+", node.log), "the example has started", WAIT_SECONDS)
             endpoint = re.findall(r" at (127.0.0.1:\d+)", node.log)[0]
-            command = [sys.executable, "-m", "gossiper_tools.nodetool", "-h", endpoint, "gossipinfo"]
-            (name,) = re.findall(r"REPLICA_\w+:\d+:\w+,(.*)", subprocess.check_output(command, text=True, timeout=60))
+            (name,) = re.findall(r"REPLICA_\w+:\d+:\w+,(.*)", call_nodetool("-h", endpoint, "gossipinfo").out)
             return str(name)
 
     assert read_name(old / "examples") == read_name(EXAMPLES) == read_name(EXAMPLES) == read_name(old / "examples")

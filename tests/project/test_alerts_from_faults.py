@@ -285,7 +285,7 @@ def test_scale_down_during_a_repair_is_silent(tmp_path: Path, count: int, leavin
     scraper.evaluate(tmp_path)
 
 
-@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_held_store_fires_despite_restarts_and_a_brief_failure_does_not(tmp_path: Path, workers: int) -> None:
     scraper = Scraper()
 

@@ -148,7 +148,7 @@ def load_stored_digests(addresses: str = "ipv4") -> dict[tuple[str, int, str], d
 
 
 @pytest.mark.parametrize("title", MODES)
-@pytest.mark.parametrize("members", [100, 1000, 10_000])
+@pytest.mark.parametrize("members", [100, 1000, pytest.param(10_000, marks=pytest.mark.soak)])
 def test_different_nodes_send_no_more_than_cassandra(members: int, title: str) -> None:
     pair = EnginePair(build_snapshot(Cluster(members), Difference.ALL_VALUES), MODES[title])
     sent_bytes = sum(count_sent_bytes(message.data) for message in pair.synchronize())

@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 def test_pytest_works_after_the_command_that_it_names(tmp_path: Path) -> None:
     environment = {key: value for key, value in os.environ.items() if not key.startswith(("PYTEST", "PYTHON"))}
     environment["PATH"] = f"{tmp_path / 'bin'}:{environment['PATH']}"
+    environment["PIP_COMPILE"] = "0"  # Few of the installed modules are imported.
 
     def run(command: str, status: int = 0) -> str:
         result = subprocess.run(

@@ -259,7 +259,7 @@ def test_watermarks_that_are_adopted_in_gaps_are_detected(monkeypatch: pytest.Mo
         return admit(store, peers, span, **options)
 
     monkeypatch.setattr(WatermarkStore, "admit_session", admit_span)
-    assert_gap_detected("gap_watermark")
+    assert_detected("gap_watermark", seeds=(19, *SHARED_SESSION_SEEDS), store=True, seconds=STORE_SECONDS)
 
 
 @pytest.mark.slow

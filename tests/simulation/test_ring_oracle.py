@@ -98,8 +98,8 @@ UNCHECKED_OWNERS = (handoff, "_describe_doubt", lambda *_: ""), (handoff._Handof
 DEFECTS: dict[str, tuple[Any, ...]] = {
     "only the initiator sends strays": ("false_completion", 0, (strays, "check_outcomes", overlook_strays)),
     "a node with strays receives rows": ("unowned_merge", 0, (SessionStateMachine, "is_receiver", lambda *_: True)),
-    "a participant may name other owners": ("unowned_merge", 7, (Placement, "find_objections", lambda *_: {})),
-    "the owners may change in a repair": ("false_completion", 21, (Placement, "describe_change", lambda *_: "")),
+    "a participant may name other owners": ("unowned_merge", 52, (Placement, "find_objections", lambda *_: {})),
+    "the owners may change in a repair": ("false_completion", 117, (Placement, "describe_change", lambda *_: "")),
     "some owners are enough for a drop": (
         "early_drop",
         4,
@@ -112,10 +112,10 @@ DEFECTS: dict[str, tuple[Any, ...]] = {
         (Outcome, "list_settled", trust_failed_owners),
         *UNCHECKED_OWNERS,
     ),
-    "merge may omit rows": ("early_drop", 1, (ScannedStore, "check_merged_rows", tolerate_absent_rows)),
+    "merge may omit rows": ("early_drop", 19, (ScannedStore, "check_merged_rows", tolerate_absent_rows)),
     "a drop may outlast its turn": ("lost_row", 33, (StoreAdapter, "scan", scan_during_drop), *UNCHECKED_OWNERS),
     "only local partitions are covered": ("false_completion", 0, (Placement, "select", select_own_partitions)),
-    "members outside the ring are overlooked": ("stray_left", 23, (strays, "find_members", find_no_members)),
+    "members outside the ring are overlooked": ("stray_left", 26, (strays, "find_members", find_no_members)),
     # A coordinator that has crashed also fails the check, which would hide the defect. These fail only their parts.
     "a failed part counts as synced": (
         "early_drop",
@@ -135,12 +135,12 @@ DEFECTS: dict[str, tuple[Any, ...]] = {
 #: The same for the schedulers. These defects show only after the faults, which can therefore be short.
 SCHEDULER_DEFECTS: dict[str, tuple[Any, ...]] = {
     "no scheduler starts a repair": ("no_convergence", 6, (scheduler.RepairScheduler, "_check", do_nothing)),
-    "repairs are due too early": ("scan_rate", 10, (repair_schedule, "DUE_FRACTION_MIN", -0.2)),
+    "repairs are due too early": ("scan_rate", 14, (repair_schedule, "DUE_FRACTION_MIN", -0.2)),
 }
 #: The same for the seeds with faults of disks. These seeds have one copy of each row.
 DISK_DEFECTS: dict[str, tuple[Any, ...]] = {
     "two nodes on one database are two copies": ("lost_row", 3, (handoff, "_describe_doubt", lambda *_: "")),
-    "an owner that has restarted counts": ("lost_row", 3, (handoff._Handoff, "_check_owners", do_nothing)),
+    "an owner that has restarted counts": ("lost_row", 9, (handoff._Handoff, "_check_owners", do_nothing)),
     "a node leaves without a handoff": ("early_leave", 3, (Departure, "hand_off", do_nothing)),
     "a node leaves while it is an owner": (
         "early_leave",

@@ -155,7 +155,7 @@ def test_every_fault_has_a_rate() -> None:
 @pytest.mark.parametrize("kind", [[], ["--store"], ["--store", "--database"]], ids=["gossip", "store", "database"])
 def test_run_is_deterministic(kind: list[str]) -> None:
     """A seed always produces the same result, even in another process with a different string hash seed."""
-    seed = 5  # This run is short.
+    seed = 5 if kind else 104  # These runs are short.
     options = Options(seed=seed, seconds=10, store="--store" in kind, database="--database" in kind)
     local_result = run_seed(options)
     command = [sys.executable, "-m", "tests.simulation", "--seed", str(seed), "--seconds", "10", *kind]
@@ -165,7 +165,7 @@ def test_run_is_deterministic(kind: list[str]) -> None:
     ).stdout
     assert f"trace {local_result.digest}" in subprocess_output
     if not kind:  # All kinds compute the digest in the same way.
-        assert run_seed(replace(options, seed=9)).digest != local_result.digest
+        assert run_seed(replace(options, seed=100)).digest != local_result.digest
 
 
 @pytest.mark.slow

@@ -61,7 +61,8 @@ async def test_loss_of_large_packets_is_reported(cluster: Members, caplog: pytes
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("size", "seconds", "gap_seconds"), [(2, 6, 54.3), (5, 6, 54.3), (5, 3, 11.3), (5, 20, 20.3), (12, 8, 20.3)]
+    ("size", "seconds", "gap_seconds"),
+    [(2, 6, 54.3), (5, 6, 54.3), (5, 3, 11.3), (5, 20, 20.3), pytest.param(12, 8, 20.3, marks=pytest.mark.soak)],
 )
 @cluster_of(0)
 async def test_stalls_of_a_link_are_not_blamed_on_its_settings(

@@ -10,7 +10,6 @@ from random import Random
 from typing import Any
 
 import pytest
-from effort import scale_for_soak
 from members import Members, cluster_of
 from relays import Relay, are_all_alive, create_member, wait_until
 
@@ -51,7 +50,11 @@ def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "bridge_index", "seconds"),
-    [(12, 0, 15), (24, 0, scale_for_soak(15)), (24, 11, 60), (24, 23, scale_for_soak(15)), (49, 30, 15)],
+    [
+        (12, 0, 15),
+        (24, 11, 60),
+        *(pytest.param(*case, marks=pytest.mark.soak) for case in ((24, 0, 60), (24, 23, 60), (49, 30, 15))),
+    ],
 )
 @pytest.mark.timeout(400)
 def test_halves_that_are_joined_by_one_member_convict_nobody(size: int, bridge_index: int, seconds: int) -> None:

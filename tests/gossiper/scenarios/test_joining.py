@@ -208,7 +208,7 @@ async def test_new_node_can_reuse_former_address_of_member(cluster: Members, sce
 @pytest.mark.parametrize("detection", ["monitors", "heartbeats"])
 @pytest.mark.parametrize("host_id", [None, str(uuid.UUID(int=5))])
 @pytest.mark.parametrize(
-    ("size", "is_graceful"), [(2, False), (2, True), pytest.param(20, False, marks=pytest.mark.slow)]
+    ("size", "is_graceful"), [(2, False), (2, True), pytest.param(20, False, marks=pytest.mark.soak)]
 )
 @cluster_of(0)
 async def test_two_runs_that_chose_the_same_generation_are_told_apart(

@@ -136,7 +136,13 @@ async def test_newcomer_whose_seed_falls_silent_turns_only_to_established_member
 
 @pytest.mark.parametrize(
     ("minority_size", "direction"),
-    [(1, "in"), (4, "out"), (4, "both"), (1, "out"), (1, "both"), (4, "in")],
+    [
+        (1, "in"),
+        (1, "out"),
+        (1, "both"),
+        (4, "both"),
+        *(pytest.param(4, way, marks=pytest.mark.soak) for way in ("in", "out")),
+    ],
 )
 @cluster_of(0, data_dir=None)
 async def test_convictions_from_across_a_partition_do_not_take_effect(

@@ -109,6 +109,7 @@ def test_wrong_port_and_port_in_use_are_reported_in_one_line(
 
 
 @pytest.mark.usefixtures("with_and_without_tls")
+@pytest.mark.parametrize("with_and_without_tls", ["false", pytest.param("true", marks=pytest.mark.soak)], indirect=True)
 def test_cluster_survives_hangs_partitions_and_crashes_and_is_repaired(
     cluster_factory: ClusterFactory, eventually: Eventually, nodetool: Nodetool
 ) -> None:
