@@ -23,8 +23,8 @@ build() {
             -o Dir::Cache="$root/var/cache/apt" -o Dir::Etc::SourceList="$root/etc/apt/sources.list" \
             -o Dir::Etc::SourceParts=- --download-only "$@"
         DEBIAN_FRONTEND=noninteractive unshare --net chroot "$root" apt-get -o Dpkg::Use-Pty=0 --no-download "$@" > /dev/null
-        CONDA_OVERRIDE_WIN=10 micromamba create --yes --quiet --prefix "$root/python" --platform win-64 \
-            --override-channels --channel conda-forge "python=$version"
+        CONDA_OVERRIDE_WIN=10 micromamba create --yes --prefix "$root/python" --platform win-64 \
+            --override-channels --channel conda-forge "python=$version" > /dev/null
         touch "$root/.built"
     fi
     # Unlike pip, uv evaluates markers such as sys_platform for the target.

@@ -116,8 +116,10 @@ def test_shop_of_the_readme(start: Start, home: Path) -> None:
     first, second = start(home / "shop.py"), start(home / "shop.py")
     first.expect("is up")
     assert run_nodetool(start, "shop", "status --wait-alive 2").count("UN ") == 2
-    endpoint = first.read().split(" is up")[0].split()[-1]
-    assert "\\u" not in run_nodetool(start, "shop", f"why {endpoint}")
+    second.expect("is up")
+    for program in first, second:  # The explanation of a peer has a sparkline, whose blocks cp1252 lacks.
+        endpoint = program.read().split(" is up")[0].split()[-1]
+        assert "is UP" in run_nodetool(start, "shop", f"why {endpoint}")
     second.interrupt()
     first.expect("is down")
     first.interrupt()
