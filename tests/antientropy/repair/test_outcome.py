@@ -1,0 +1,76 @@
+"""Tests of the ledger that decides the verdict of a repair, and which ranges are settled."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from antientropy import RepairState, TokenRange
+from antientropy.repair.models import RepairFault
+from antientropy.repair.outcome import Outcome, SyncedRange
+
+LOW, HIGH = TokenRange(0, 9), TokenRange(10, 19)
+
+
+def sync(token_range: TokenRange, owners: str, nodes: str) -> SyncedRange:
+    return SyncedRange(token_range, tuple(owners), frozenset(nodes), 0)
+
+
+def test_range_is_settled_only_if_it_is_synced_on_all_owners() -> None:
+    low, high = sync(LOW, "ab", "abc"), sync(HIGH, "ab", "ab")
+    assert Outcome([], synced=[high, sync(TokenRange(20, 29), "ab", "ac"), low]).list_settled() == [low, high]
+
+
+@pytest.mark.parametrize(("failed", "is_settled"), [("b", False), ("c", True)])
+def test_later_failure_of_an_owner_unsettles_its_range(failed: str, is_settled: bool) -> None:
+    outcome = Outcome([], synced=[sync(LOW, "ab", "abc")], failed_peers={failed: "is silent"})
+    assert bool(outcome.list_settled()) is is_settled
+
+
+def test_fault_of_one_token_unsettles_only_its_range() -> None:
+    outcome = Outcome([], synced=[sync(LOW, "ab", "ab"), high := sync(HIGH, "ab", "ab")])
+    outcome.add_fault(TokenRange(9, 9), "conflict")
+    assert outcome.list_settled() == [high]
+
+
+def test_fault_is_recorded_once_and_a_node_keeps_its_first_reason() -> None:
+    outcome = Outcome([])
+    assert outcome.add_fault(HIGH, "first", ["a"])
+    assert not outcome.add_fault(HIGH, "first", ["a"])
+    assert outcome.add_fault(LOW, "first")
+    assert outcome.add_fault(HIGH, "second", ["a", "b"])
+    assert outcome.skipped == {"a": "first", "b": "second"}
+    assert outcome.list_faults() == [RepairFault("first", (LOW, HIGH)), RepairFault("second", (HIGH,))]
+
+
+def test_faults_of_nodes_and_of_the_selection_precede_those_of_ranges() -> None:
+    outcome = Outcome([], failed_peers={"node": "silent"}, scope_faults=["scope"], stale_replicas={"stale": ("a", "b")})
+    outcome.add_fault(LOW, "stale")
+    node, *others = outcome.list_faults()
+    assert ("node" in node.reason, "silent" in node.reason, node.token_ranges) == (True, True, ())
+    assert others == [RepairFault("scope"), RepairFault("stale", (LOW,), stale_endpoint="a", purged_endpoint="b")]
+
+
+def test_node_that_has_reported_no_store_has_the_id_zero() -> None:
+    assert Outcome([], store_ids={"a": 7, "c": 9}).list_store_ids("cba") == (9, 0, 7)
+
+
+@pytest.mark.parametrize(
+    ("findings", "verdict"),
+    [
+        ({}, RepairState.COMPLETED),
+        ({"down_peers": {"b"}}, RepairState.FAILED),
+        ({"down_peers": {"b"}, "participants": {"c"}}, RepairState.COMPLETED),
+        ({"failed_peers": {"b": "is silent"}}, RepairState.FAILED),
+        ({"failed_peers": {"b": "is silent"}, "participants": {"c"}}, RepairState.PARTIAL),
+        ({"faults": {"conflict": [LOW]}}, RepairState.FAILED),
+        ({"faults": {"conflict": [LOW]}, "participants": {"c"}}, RepairState.PARTIAL),
+        ({"faults": {"conflict": [LOW]}, "synced": [sync(HIGH, "a", "a")]}, RepairState.PARTIAL),
+        ({"scope_faults": ["other primaries"]}, RepairState.PARTIAL),
+    ],
+)
+def test_repair_with_a_fault_is_partial_unless_it_has_achieved_nothing(
+    findings: dict[str, Any], verdict: RepairState
+) -> None:
+    assert Outcome([], **findings).verdict is verdict
