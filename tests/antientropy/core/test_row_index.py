@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from antientropy import Row, TokenRange
 from antientropy.core import row_index
 from antientropy.core.fields import Field, decode_field, encode_field
-from antientropy.core.row_index import RowIndex, build_records, get_key
+from antientropy.core.row_index import RowIndex, build_records, get_key, to_digests
 from antientropy.core.rows import RowBatch
 
 TRICKY_BYTES = st.lists(st.sampled_from([b"\xffs", b"\xffi", b"\xffb", b"\xff", b"0", b"1", b"-", b" ", b"_"])).map(
@@ -48,3 +48,20 @@ def test_index_matches_a_dict_and_old_versions_do_not_change(seed: int, monkeypa
         assert [*map(get_key, index.iter_tombstones())] == [key for *_, key in tombstones]
         assert (index.row_count, index.tombstone_count) == (len(expected), len(tombstones))
         assert index.stored_bytes == sum(len(row.key) for row in expected)
+
+
+def test_records_keep_the_headers_of_their_rows() -> None:
+    batch = RowBatch.from_rows([Row(b"a", 2**64 - 1, b"value"), Row(b"bb", 3, b"", deleted=True)])
+    headers = to_digests(build_records(batch))
+    for column in "tokens", "versions", "digests":
+        assert getattr(headers, column).tolist() == getattr(batch.headers, column).tolist()
+
+
+def test_ranges_and_tombstones_can_be_read_from_any_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(row_index, "_CHUNK_RECORDS", 4)
+    rows = [Row(b"%d" % number, number % 3, b"", deleted=True) for number in range(30)]
+    index = RowIndex.build([], [], 0).replace([], build_records(RowBatch.from_rows(rows)))
+    rows.sort(key=lambda row: (row.version, row.token))
+    for count, row in enumerate(rows, 1):
+        assert [*map(get_key, index.iter_range(TokenRange(row.token, row.token)))] == [row.key]
+        assert [*map(get_key, index.iter_tombstones((row.version, row.token)))] == [each.key for each in rows[count:]]

@@ -15,6 +15,8 @@ from store_rows import read_all_rows
 from antientropy import ApplicationRowStore, ConfigError, Row, RowRejectedError, StoreError, TokenRange
 from antientropy.core.fields import encode_field
 from antientropy.core.rows import Changes
+from antientropy.errors import StoreClosedError
+from antientropy.limits import VERSION_MAX
 from antientropy.stores import application
 from antientropy.stores.threads import start_store
 
@@ -264,3 +266,95 @@ async def test_async_functions_run_on_the_event_loop(database: Any) -> None:
         await asyncio.to_thread(store.apply, [A])
         assert (await asyncio.to_thread(store.get, b"a"), store.row_count) == (A, 1_501)
     assert loops == {asyncio.get_running_loop()}
+
+
+def test_async_functions_work_without_an_event_loop(database: Any) -> None:
+    async def get(keys: list[Any]) -> list[Any]:
+        return DictDatabase.get(database, keys)
+
+    database.get = get
+    with database.open() as store:
+        store.apply([A])
+        assert store.get(b"a") == A
+
+
+def test_versions_may_have_all_64_bits(store: ApplicationRowStore, database: Any) -> None:
+    rows = [Row(b"c", 0, b""), Row(b"d", VERSION_MAX - 1, b""), Row(b"e", VERSION_MAX, b"")]
+    store.apply(rows)
+    assert store.get_many([b"c", b"d", b"e"]) == rows
+    assert_reopens(store, database)
+
+
+@pytest.mark.parametrize("version", [-1, VERSION_MAX + 1])
+def test_version_out_of_range_is_named_among_valid_ones(database: Any, version: int) -> None:
+    database.save([(b"a", 1, b""), (b"b", version, b"")])
+    with database.open() as store, pytest.raises(StoreError, match="version"):
+        store.get(b"a")
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_failed_announcement_of_a_commit_is_not_taken_for_another_process(database: Any, is_stored: bool) -> None:
+    class Table(dict[str, str]):
+        def __setitem__(self, key: str, value: str) -> None:
+            if is_stored or not failures:
+                super().__setitem__(key, value)
+            if failures:
+                fail(failures.pop())
+
+    database.system_table, failures = Table(), [1]
+    with database.open() as store:
+        with pytest.raises(StoreError, match=r"\bsystem_table\b"):
+            store.apply([A])
+        store.apply([B])
+        assert read_table(database) == {B}
+        assert_reopens(store, database)
+
+
+def test_closed_store_stays_closed_until_it_is_claimed(store: ApplicationRowStore, database: Any) -> None:
+    store.close()
+    with pytest.raises(StoreClosedError):
+        store.apply(NEW_ROWS)
+    assert read_table(database) == {A, B}
+    store.claim("shop")
+    assert store.get(b"a") == A
+    with database.open() as second, pytest.raises(StoreError, match="in use"):
+        second.get(b"a")
+
+
+@pytest.mark.parametrize(
+    ("function", "committed_count", "is_rejected"), [("save", 0, True), ("save", 1, False), ("drop", 0, False)]
+)
+def test_only_a_save_that_has_changed_nothing_blames_its_rows(
+    store: ApplicationRowStore, database: Any, function: str, committed_count: int, is_rejected: bool
+) -> None:
+    write = getattr(database, function)
+    setattr(database, function, lambda rows: fail(write(rows[:committed_count])))
+    with pytest.raises(StoreError) as raised:
+        store.apply(NEW_ROWS) if function == "save" else store.drop_range(TokenRange.full())
+    assert isinstance(raised.value, RowRejectedError) is is_rejected
+
+
+def test_undoing_a_write_passes_no_values_to_drop(store: ApplicationRowStore, database: Any) -> None:
+    dropped, save, drop = list[Any](), database.save, database.drop
+    database.save = lambda rows: save([(key, version, b"mangled") for key, version, _ in rows])
+    database.drop = lambda rows: (dropped.extend(rows), drop(rows))
+    with pytest.raises(RowRejectedError):
+        store.apply([Row(b"c", 2, b"new")])
+    assert (dropped, read_table(database)) == ([(b"c", 2, None)], {A, B})
+
+
+def test_scrub_counts_the_rows_and_reads_a_bounded_size_at_a_time(
+    store: ApplicationRowStore, database: Any, monkeypatch: Any
+) -> None:
+    store.apply([Row(b"c", 1, b"old")])
+    monkeypatch.setattr(application, "COPY_BATCH_BYTES", 2 * len(A.key + A.value))
+    counts, get = list[int](), database.get
+
+    def count_and_get(keys: list[Any]) -> Any:
+        counts.append(len(keys))
+        return get(keys)
+
+    database.get = count_and_get
+    with closing(store.read()) as reader:
+        assert reader.scrub(TokenRange.full()) == 3
+    assert counts == [2, 1]
