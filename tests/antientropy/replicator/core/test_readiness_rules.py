@@ -201,3 +201,30 @@ def test_session_counts_the_missing_versions_only_if_it_has_compared_all_rows(co
         session.record_streamed(all_delivered=True)
     assert isinstance(step, Finish)
     assert step.lacking_count == expected
+
+
+def test_row_that_has_kept_its_older_version_makes_the_copy_incomplete() -> None:
+    assert "dropped" in find_fault(report(outdated=1), "L", ["A", "B"], str.upper)
+
+
+def test_fault_names_the_first_store_that_cannot_send_a_row() -> None:
+    fault = find_fault(report(lacking=2, oversized="ba"), "L", ["A", "B"], str.upper)
+    assert ("A" in fault, "B" in fault) == (True, False)
+
+
+def test_new_report_has_counted_nothing_and_seen_no_row() -> None:
+    outcome, merges = CopyReport(), MergeCounts()
+    assert (merges.rejected, merges.outdated, merges.dropped, outcome.lacking_count) == (0, 0, 0, 0)
+    assert not merges.may_have_dropped
+    assert not outcome.has_peer_rows
+    assert (outcome.oversized, merges.tokens) == (set(), set())
+
+
+def test_empty_source_is_checked_against_all_others_and_after_a_failure_against_each() -> None:
+    attempts = [done(A)._replace(is_empty=True)]
+    situation = Situation("new", filled="abc", attempts=attempts)
+    assert decide(situation, NOW) == from_filled("bc")
+    attempts.append(failed(from_filled("bc"), ago_seconds=600))
+    assert decide(situation, NOW) in {B, C}
+    attempts += [done(B)._replace(is_empty=True), failed(C)]
+    assert decide(situation, NOW) == Filled()
