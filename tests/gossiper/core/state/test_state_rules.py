@@ -49,6 +49,7 @@ from gossiper.core.model.versions import Now, version_of
 from gossiper.core.state import cluster as state_module
 from gossiper.core.state.hosts import expand_host_id, find_by_host_id, list_current_members
 from gossiper.core.state.quarantine import SavedPeer
+from gossiper.core.state.retention import GUEST_SILENCE_INTERVALS
 
 DAY = 86_400
 LEFT = f"LEFT,{START.wall_ms + 50_000}"
@@ -750,3 +751,23 @@ def test_only_a_confirmed_later_member_hides_one_that_is_down(node: StateDriver)
     node.reply(B)
     assert old not in list_current_members(node.table)
     assert A in node.table
+
+
+def test_member_that_a_peer_has_dropped_is_forgotten_only_after_a_silence() -> None:
+    driver = StateDriver()
+    member = driver.add_member()
+    driver.advance(100)
+    driver.mark_down()
+    driver.advance(GUEST_SILENCE_INTERVALS)
+    driver.state.forget_dropped(member)
+    assert A in driver.table
+    driver.advance(1)
+    driver.state.forget_dropped(member)
+    assert A not in driver.table
+
+
+def test_members_that_are_not_joining_are_applied_by_generation_with_or_without_a_status() -> None:
+    driver = StateDriver()
+    states = [build_delta(A), build_delta(B, {"STATUS": "NORMAL"}, generation=GENERATION - 1)]
+    driver.state.apply(states, A)
+    assert [event.endpoint for event in driver.table.drain_events() if isinstance(event, EndpointJoined)] == [B, A]
