@@ -171,10 +171,11 @@ def test_owner_that_has_lost_the_turn_confirms_nothing(moment: str) -> None:
 
         def end_turn(rows: Rows) -> None:
             merged.extend(rows)
+            b.hooks["merge"] = merged.extend
             turns.close(turns._find_turn("kv") or 0)
 
         if moment == "before the check":
-            a.hooks["drop"] = lambda _: (end_turn([]), b.hooks.update(merge=merged.extend))
+            a.hooks["drop"] = lambda _: end_turn([])
         else:
             b.hooks["merge"] = end_turn
         assert (await a.repair()).state is RepairState.PARTIAL

@@ -13,6 +13,7 @@ from placed_dicts import ENDPOINTS, in_cluster
 from antientropy.service import pause as pause_module
 from antientropy.service.pause import INITIAL_PAUSE, PAUSE_KEY, RepairPause
 from gossiper.testing import MemoryCluster
+from peerkit import files
 
 NOW = 1_800_000_000.5
 PAUSED = {PAUSE_KEY: "1800000000500,1"}
@@ -55,7 +56,7 @@ async def test_damaged_file_and_full_disk_are_logged(
 
 
 def test_known_pause_applies_at_once_and_is_saved_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pause_module, "replace_file", replace_file := Mock(wraps=pause_module.replace_file))
+    monkeypatch.setattr(pause_module, "replace_file", replace_file := Mock(wraps=files.replace_file))
 
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:

@@ -7,6 +7,7 @@ import sqlite3
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from dict_database import DictDatabase
@@ -335,12 +336,13 @@ def test_only_a_save_that_has_changed_nothing_blames_its_rows(
 
 
 def test_undoing_a_write_passes_no_values_to_drop(store: ApplicationRowStore, database: Any) -> None:
-    dropped, save, drop = list[Any](), database.save, database.drop
+    save = database.save
     database.save = lambda rows: save([(key, version, b"mangled") for key, version, _ in rows])
-    database.drop = lambda rows: (dropped.extend(rows), drop(rows))
+    database.drop = Mock(wraps=database.drop)
     with pytest.raises(RowRejectedError):
         store.apply([Row(b"c", 2, b"new")])
-    assert (dropped, read_table(database)) == ([(b"c", 2, None)], {A, B})
+    database.drop.assert_called_once_with([(b"c", 2, None)])
+    assert read_table(database) == {A, B}
 
 
 def test_scrub_counts_the_rows_and_reads_a_bounded_size_at_a_time(
