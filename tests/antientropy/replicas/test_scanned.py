@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import pytest
 
@@ -164,3 +165,42 @@ async def test_row_that_arrives_after_a_stop_adds_to_the_rejected_rows(table: Ta
     with pytest.raises(StoreError, match="stopping"):
         await table.receive("c")
     assert (table.copy.counts.rejected, table.rows) == (3, {})
+
+
+# --- writes that prove a copy ---
+
+
+def list_tokens(keys: str) -> list[int]:
+    return sorted(Row(*encode_row((key, 1, ""))).token for key in keys)
+
+
+@pytest.mark.parametrize(("writes_all", "expected"), [(False, "abc"), (True, "abcd")])
+async def test_rows_that_only_the_scan_has_shown_are_merged_again(
+    table: Table, writes_all: bool, expected: str
+) -> None:
+    table.rows = dict.fromkeys("cbax", (1, "scanned"))
+    await table.rescan()
+    await table.receive("d")
+    await table.copy.merge_again(list_tokens("abcd"), writes_all=writes_all)
+    assert table.calls == [["d"], list(expected)]
+
+
+async def test_row_that_cannot_be_merged_again_is_an_error(table: Table) -> None:
+    table.rows = {"a": (1, "invalid")}
+    await table.rescan()
+    with pytest.raises(StoreError, match="constraint"):
+        await table.copy.merge_again(list_tokens("a"), writes_all=False)
+
+
+@pytest.mark.parametrize("is_tombstone", [False, True])
+async def test_row_that_is_absent_after_two_repairs_fails_the_check_unless_it_is_a_tombstone(
+    table: Table, is_tombstone: bool
+) -> None:
+    for version in 1, 2:
+        await table.rescan()
+        await table.receive("a", version)
+        row = Row(*encode_row(("b", 1, None if is_tombstone else "v")), deleted=is_tombstone)
+        await table.copy.merge(RowBatch.from_winners([row]), table.skipped)
+        del table.rows["b"]
+        with nullcontext() if is_tombstone or version == 1 else pytest.raises(StoreError, match="lacks"):
+            await table.check()
