@@ -281,3 +281,24 @@ async def test_push_to_a_map_that_is_stopping_is_not_reported(world: World) -> N
     await flags.set("key", 1)
     await asyncio.sleep(1)
     assert ("push" in peer.calls, world.count_warnings()) == (True, 0)
+
+
+@in_world
+async def test_default_loses_to_an_older_write_of_another_member(world: World) -> None:
+    peer, flags = await world.start_peer(), await world.start_map()
+    await world.cluster.wait_until(world.is_ready)
+    peer.replies["push"] = lambda *_: 0
+    await flags._get_replicator().write({"key": "default"}, is_default=True)  # As SharedMap.setdefault() does.
+    assert flags["key"] == "default"
+    peer.table.write(encode_entries({"key": "chosen"}), world.member.environment.wall_clock() - 60)
+    await peer.write()
+    await world.cluster.wait_until(lambda: flags["key"] == "chosen")
+
+
+@in_world
+async def test_push_to_a_member_that_has_crashed_counts_as_a_failure(world: World) -> None:
+    peer, flags = await world.start_peer(), await world.start_map()
+    await world.cluster.wait_until(world.is_ready)
+    await world.cluster.kill(peer.member)
+    await flags.set("key", 1)
+    await world.cluster.wait_until(lambda: world.count("push_failures") == 1)
