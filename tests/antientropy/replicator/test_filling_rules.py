@@ -292,3 +292,46 @@ def test_oldest_store_copies_first_if_none_is_filled() -> None:
         older.scan_seconds = 10
         await cluster.wait_until(lambda: "older store" in younger.member.not_ready_reason())
         await cluster.wait_until(lambda: "copying" in older.member.not_ready_reason(), timeout_seconds=1)
+
+
+@pytest.mark.parametrize(
+    ("case", "waits"),
+    [("empty", True), ("own rows", False), ("serve_stale", False), ("filled peer", False), ("scan fails", True)],
+)
+def test_only_an_empty_store_without_a_source_waits_for_a_seed_that_refuses_it(
+    case: str, waits: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seeds = ["127.0.0.99:7000"]
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        new = Store(ROWS if case == "own rows" else {}, HOUR)
+        new.replicator_type = partial(AsyncReplicator, serve_stale=case == "serve_stale")
+        if case == "filled peer":
+            await cluster.start_node(setup=Store({}, HOUR).attach)
+        elif case == "scan fails":
+            new.scan = fail
+        monkeypatch.setattr("gossiper.member.protocol.outbound.OutboundCalls.list_refusing_seeds", lambda _: seeds)
+        await cluster.start_node(setup=new.attach, wait=False)
+        await asyncio.sleep(15)
+        assert (seeds[0] in new.member.not_ready_reason(), new.is_ready()) == (waits, not waits)
+        new.rows, new.scan = ROWS.copy(), new.list_rows
+        await asyncio.sleep(5)
+        assert new.is_ready() is (case != "empty"), "only the first scan that succeeds counts"
+        seeds.clear()
+        await cluster.wait_until(new.is_ready)
+
+
+def test_retry_that_only_pulls_counts_as_a_miss() -> None:
+    """The source lacks the local rows, so it alone must not fill a third store."""
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        source, new = await start_source(cluster), Store({"own": (1, "v")}, HOUR)
+        source.scan = fail
+        await start(cluster, new)
+        shared = new.replicator._repairs.statuses["kv"]
+        assert not shared.has_unrepaired_miss
+        source.scan = source.list_rows
+        await cluster.wait_until(new.is_ready)
+        assert ("own" in source.rows, shared.has_unrepaired_miss) == (False, True)

@@ -658,3 +658,29 @@ async def test_nodetool_does_not_suggest_that_the_rows_are_safe(
     async with member:
         result = await run_nodetool(capsys, "-h", member.endpoint, command)
     assert (result.status, "may be lost" in result.err, "can now be stopped" in result.out) == (0, True, False)
+
+
+def test_push_that_arrives_during_the_copy_needs_no_second_one() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, new = await start(cluster, 2)
+        old.scan_seconds = 1
+        stop = asyncio.create_task(cluster.stop(old.member))
+        await cluster.wait_until(lambda: bool(old.scanned_at))
+        old.put("late")
+        await stop
+        assert (len(old.scanned_at), new.rows) == (1, old.rows)
+
+
+def test_store_accepts_pushes_until_a_copy_has_succeeded() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        old, new = await start(cluster, 2)
+        new.scan = fail
+        stop = asyncio.create_task(cluster.stop(old.member))
+        await asyncio.sleep(0.7)
+        assert new.scanned_at
+        old.put("late")
+        new.scan = new.list_rows
+        await stop
+        assert new.rows == old.rows

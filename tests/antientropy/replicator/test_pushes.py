@@ -15,6 +15,8 @@ from replicated_dicts import HOUR, Rows, SlowStore, Store, count_scans, fail, in
 
 from antientropy import VALUE_BYTES_MAX, AsyncReplicator, Replicator
 from antientropy.replicator.calls import fetch_description
+from antientropy.replicator.core.outbox import Entry
+from antientropy.replicator.pushes import RowQueue
 from gossiper import AsyncGossiper, CallError, Gossiper, LifecycleError, RemoteError
 from gossiper.testing import MemoryCluster
 
@@ -348,3 +350,43 @@ def test_call_is_not_repeated_while_the_only_member_of_a_store_cannot_report_on_
             a.put("key")
             await asyncio.sleep(12)
         assert slow.received == ["key"]
+
+
+def test_flush_waits_only_for_its_store_and_for_the_rows_up_to_its_offset() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, healthy, broken = await start(cluster, {}, {}, {})
+        sender: Any = a.replicator._sender
+        a.put("merged")
+        assert await sender.flush(1)
+        offset, broken.merge = sender.get_offset(), fail
+        a.put("stuck")
+        assert await sender.flush(1, healthy.member.endpoint)
+        assert await sender.flush(1, broken.member.endpoint, offset)
+        assert not await sender.flush(1, broken.member.endpoint)
+        assert not await sender.flush(1, "unknown store")
+
+
+def test_each_miss_and_each_rejection_raises_the_count_that_a_handover_compares() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {}, {})
+        sender: Any = a.replicator._sender
+        b.reject(lambda key: key == "invalid")
+        a.put("invalid")
+        await asyncio.sleep(4)
+        assert sender.miss_count == 1
+        a.put("valid")
+        await asyncio.sleep(1)
+        assert sender.miss_count == 2
+
+
+def test_closed_queue_rejects_only_rows_and_only_those_of_a_volatile_store() -> None:
+    volatile, durable, entry = RowQueue(is_volatile=True), RowQueue(), Entry((b"skey", 1, b"sv"))
+    for queue in volatile, durable:
+        queue.close()
+        queue.add_if_open([])
+    durable.add_if_open([entry])
+    with pytest.raises(LifecycleError):
+        volatile.add_if_open([entry])
+    assert (len(volatile), len(durable)) == (0, 1)

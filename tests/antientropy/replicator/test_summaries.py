@@ -9,6 +9,8 @@ import pytest
 from replicated_dicts import Store, fail, in_cluster, number_rows, start, start_settled
 
 from antientropy import RepairMode, RepairOptions, RepairState, TokenRange
+from antientropy.errors import UnknownKeyspaceError
+from antientropy.repair.models import ScheduledRange
 from gossiper.testing import MemoryCluster
 
 
@@ -115,3 +117,28 @@ def test_repair_of_only_some_stores_or_rows_leaves_the_due_one_due(restriction: 
         assert ((await repair(b, **options[restriction])).state, a.rows) == (RepairState.COMPLETED, {})
         await asyncio.sleep(100)
         assert a.rows == b.rows == c.rows
+
+
+def test_member_without_automatic_repairs_has_a_stopped_schedule() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (a,) = await start(cluster, {})
+        schedule = get_service(a).service.admin.describe_schedule()
+        assert (schedule.stopped, schedule.period_seconds, schedule.ranges) == (True, 0, ())
+        with pytest.raises(UnknownKeyspaceError):
+            await get_service(a).summarize("other")
+
+
+def test_schedule_agrees_with_the_summary_and_counts_failures() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {}, {}, interval_seconds=3600)
+        describe = get_service(a).service.admin.describe_schedule
+        await a.repair()
+        summary, schedule = await summarize(a), describe()
+        assert (schedule.stopped, schedule.in_window, schedule.period_seconds) == (False, True, 3600)
+        assert (summary.keyspace, summary.token_range) == ("kv", TokenRange.full())
+        assert schedule.ranges == (ScheduledRange("kv", TokenRange.full(), summary.repaired_at, summary.due_at),)
+        b.scan = fail
+        await repair(a)
+        assert describe().ranges[0].failures == 1
