@@ -82,19 +82,54 @@ TARGETS: Final = {
     ),
     "stop_rules": ("antientropy/replicator/core/handover.py", "antientropy/replicator/core/test_stop_rules.py"),
     "catch_up": ("antientropy/replicator/core/catch_up.py", "antientropy/replicator/core/test_stop_rules.py"),
-    "handover": ("antientropy/replicator/handover.py", "antientropy/replicator/test_handover.py"),
+    "handover": (
+        "antientropy/replicator/handover.py",
+        "antientropy/replicator/test_handover.py antientropy/replicator/test_departures.py",
+    ),
     "copying": (
         "antientropy/replicator/copying.py",
-        "antientropy/replicator/test_filling_rules.py antientropy/replicator/test_handover.py",
+        " ".join(f"antientropy/replicator/test_{name}.py" for name in ("filling_rules", "complete_copies", "handover")),
     ),
     "election": ("antientropy/replicator/election.py", "antientropy/replicator/test_sources_and_election.py"),
     "sources": ("antientropy/replicator/sources.py", "antientropy/replicator/test_sources_and_election.py"),
-    "repair_placement": ("antientropy/repair/placement.py", "antientropy/test_placement.py"),
-    "stray_rows": ("antientropy/repair/handoff.py", "antientropy/test_placement.py antientropy/test_ring_repair.py"),
+    "repair_placement": (
+        "antientropy/repair/placement.py",
+        "antientropy/repair/test_placement_rules.py antientropy/test_placement.py",
+    ),
+    "stray_rows": (
+        "antientropy/repair/handoff.py",
+        "antientropy/repair/test_handoff.py antientropy/test_placement.py antientropy/test_ring_repair.py",
+    ),
     "repair_outcome": (
         "antientropy/repair/outcome.py",
-        "antientropy/test_placement.py antientropy/test_ring_repair.py",
+        "antientropy/repair/test_outcome.py antientropy/test_placement.py",
     ),
+    "stray_senders": (
+        "antientropy/repair/coordinator/strays.py",
+        "antientropy/repair/test_handoff.py antientropy/test_placement.py",
+    ),
+    "departure": (
+        "antientropy/service/departure.py",
+        "antientropy/service/test_departure_rules.py antientropy/service/test_departure.py",
+    ),
+    "pause": (
+        "antientropy/service/pause.py",
+        "antientropy/service/test_pause_rules.py antientropy/service/test_pause.py",
+    ),
+    "key_type": (
+        "antientropy/replicas/key_type.py",
+        "antientropy/replicas/test_key_type.py antientropy/replicas/test_system_table.py",
+    ),
+    "system_table": ("antientropy/stores/system_table.py", "antientropy/replicas/test_system_table.py"),
+    "application": (
+        "antientropy/stores/application.py",
+        "antientropy/stores/test_application.py antientropy/stores/test_contract.py",
+    ),
+    "database": (
+        "antientropy/stores/database.py",
+        "antientropy/stores/test_application.py project/formats/test_database_formats.py",
+    ),
+    "row_index": ("antientropy/core/row_index.py", "antientropy/core/test_row_index.py"),
     "pushes": (
         "antientropy/replicator/pushes.py",
         " ".join(f"antientropy/replicator/test_{name}.py" for name in ("pushes", "hints", "handover")),
@@ -128,6 +163,8 @@ TARGETS: Final = {
         "antientropy/sharding/core/placement.py",
         "antientropy/sharding/core/test_placement.py",
     ),
+    "capacity": ("antientropy/sharding/core/capacity.py", "antientropy/sharding/test_capacity.py"),
+    "imports": ("antientropy/sharding/imports.py", "antientropy/sharding/test_imports.py"),
     "watermarks": ("antientropy/replicas/watermarks.py", "antientropy/replicas/test_watermarks.py"),
     "maintenance": (
         "antientropy/repair/maintenance.py",
