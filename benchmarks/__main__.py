@@ -104,8 +104,11 @@ def wait_until_idle() -> None:
 
 def find_module(name: str) -> str:
     """Return the module of a benchmark, which is in the folder of its subject unless it covers several."""
-    path = next(Path(__file__).parent.glob(f"*/{name}.py"), None)
-    return f"benchmarks.{name}" if path is None else f"benchmarks.{path.parent.name}.{name}"
+    directory = Path(__file__).parent
+    if (directory / f"{name}.py").exists() or (directory / name).is_dir():
+        return f"benchmarks.{name}"
+    (path,) = directory.glob(f"*/{name}.py")
+    return f"benchmarks.{path.parent.name}.{name}"
 
 
 def run_benchmark(name: str) -> Json:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,12 @@ from benchmarks.support.common import RESULTS, ROOT, Json
 from benchmarks.support.plots import LIBRARY_COLORS
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("name", runner.NAMES)
+def test_name_selects_a_program(name: str) -> None:
+    module = import_module(runner.find_module(name).replace("benchmarks.peers", "benchmarks.peers.__main__"))
+    assert callable(module.main)
 
 
 def test_stored_results_can_be_rendered(tmp_path: Path) -> None:
