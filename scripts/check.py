@@ -21,9 +21,9 @@ from scripts.programs import install_programs
 ROOT = Path(__file__).resolve().parent.parent
 FAST_TESTS = "not slow"
 SLOW_TESTS = "slow and not soak"
-PARALLEL_OPTIONS = ("-n", "4", "--dist", "loadfile", "--no-loadscope-reorder", "--benchmark-disable")
-"""Twice as many workers as the smallest CI machine has cores, because many tests wait. Each file runs on one worker,
-so that expensive fixtures (the wheel, a cluster) are set up only once. A benchmark runs once, without timing."""
+PARALLEL_OPTIONS = ("-n", "3", "--dist", "loadfile", "--no-loadscope-reorder", "--benchmark-disable")
+"""One more worker than the smallest CI machine has cores, because many tests wait. Each file runs on one worker, so
+that expensive fixtures (the wheel, a cluster) are set up only once. A benchmark runs once, without timing."""
 MEMORY_DIRECTORY = "/dev/shm"  # noqa: S108 - the tests create private directories in it
 """A file system in memory. The tests call fsync thousands of times, but none depends on data reaching a disk."""
 MEMORY_FREE_BYTES_MIN = 4 * 2**30

@@ -4,7 +4,7 @@ Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the p
 sends 50 * N random messages to a node's listeners. It then simulates N / 10 schedules of faults, N gossip clusters,
 N clusters with a periodic job, N / 4 each of clusters with leaders, shared maps, replicators, rings and sharded stores,
 and N / 20 overloaded clusters. It also checks that the memory use of real nodes stays constant over 50 * N requests,
-and runs the tests with the marker ``soak``, which try every benchmark at a tiny size.
+and runs the tests with the marker ``soak``, such as every benchmark at a tiny size.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
 ``--first``. The exit status is 1 if anything was found, or if a test could not run.

@@ -147,6 +147,7 @@ def test_ring_keeps_three_copies_through_the_steps_of_the_guide(start: Start, ev
     assert [third.query(f"get k{number}") for number in range(3)] == ["new", "None", "old"]
 
 
+@pytest.mark.soak
 def test_one_repair_leaves_each_row_of_six_nodes_on_exactly_its_owners(start: Start) -> None:
     def list_owners(key: str) -> set[str]:
         partition = ApplicationStore.partition_of(key)

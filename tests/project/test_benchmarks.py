@@ -281,6 +281,7 @@ def test_stored_digests_are_those_of_this_code(addresses: str) -> None:
 
 
 @pytest.mark.parametrize(("title", "variant"), [(MONITORS, "monitors, LOAD"), (HEARTBEATS, "heartbeats, LOAD")])
+@pytest.mark.soak
 def test_model_of_steady_changes_agrees_with_complete_members(title: str, variant: str) -> None:
     (modelled,) = digests.measure_gossiper(digests.list_scenarios([10])[:1], Cluster(30), title)
     measured = run_virtual(steady_changes.measure(30, 10, variant))
@@ -288,6 +289,7 @@ def test_model_of_steady_changes_agrees_with_complete_members(title: str, varian
     assert 1 < measured["median_seconds"] <= measured["max_seconds"] < 20
 
 
+@pytest.mark.soak
 def test_first_pushes_of_a_busy_key_do_not_count_as_steady_traffic() -> None:
     load, ordinary = (
         run_virtual(steady_changes.measure(14, 10, variant)) for variant in ("monitors, LOAD", "monitors, ordinary key")

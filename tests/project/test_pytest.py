@@ -35,4 +35,4 @@ def test_pytest_works_after_the_command_that_it_names(tmp_path: Path) -> None:
 
     run(install_command)
     assert "1 passed" in run("pytest tests --pdb -k test_serialized_merkle_tree")
-    assert "4 workers" in run("pytest tests/project -k test_serialized_merkle_tree")
+    assert "3 workers" in run("pytest tests/project -k test_serialized_merkle_tree")

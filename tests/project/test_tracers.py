@@ -26,9 +26,12 @@ from gossiper import AsyncGossiper, GossipConfig
 pytestmark = pytest.mark.slow
 
 #: The tests that run again under each tracer, together with the processes that they start.
-TRACED_TESTS: Final = (
+SERVICE_TESTS: Final = (
     "project/test_tracers.py::test_application_uses_every_service",
     "antientropy/repair/rpc/test_transport.py",
+)
+TRACED_TESTS: Final = (
+    *SERVICE_TESTS,
     "gossiper_tools/kvstore/test_node.py",
     "gossiper_tools/nodetool/test_questions.py::test_keys_are_listed_and_one_repair_is_one_row",
     "gossiper_tools/nodetool/test_repair.py",
@@ -43,8 +46,15 @@ EXCLUSION_VARIABLE: Final = "OTEL_PYTHON_GRPC_EXCLUDED_SERVICES"
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("tracer", ["opentelemetry", "sentry"])
-def test_calls_work_under_a_tracer(tracer: str) -> None:
+@pytest.mark.parametrize(
+    ("tracer", "tests"),
+    [
+        pytest.param("opentelemetry", TRACED_TESTS, id="opentelemetry"),
+        pytest.param("sentry", SERVICE_TESTS, id="sentry-services"),
+        pytest.param("sentry", TRACED_TESTS, id="sentry", marks=pytest.mark.soak),
+    ],
+)
+def test_calls_work_under_a_tracer(tracer: str, tests: tuple[str, ...]) -> None:
     def run_python(*arguments: str) -> str:
         environment = {**os.environ, "TEST_TRACER": tracer, "PYTHONPATH": str(ROOT / "tests" / "support" / "traced")}
         result = subprocess.run(
@@ -56,7 +66,7 @@ def test_calls_work_under_a_tracer(tracer: str) -> None:
     # Python continues after an error in sitecustomize, and the tests would then pass without a tracer.
     assert tracer in run_python("-c", "import grpc; print(grpc.aio.server.__code__.co_filename)")
     # Sentry imports anyio, and pytest would warn that it is too late to rewrite the assertions of that plugin.
-    run_python("-m", "pytest", "-x", "--assert=plain", *(f"tests/{name}" for name in TRACED_TESTS))
+    run_python("-m", "pytest", "-x", "--assert=plain", *(f"tests/{name}" for name in tests))
 
 
 async def run_application(capsys: pytest.CaptureFixture[str]) -> None:

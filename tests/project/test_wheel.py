@@ -261,6 +261,7 @@ def test_error_is_one_line(lowest: Installation, command: str, status: int, keyw
     assert keyword in line
 
 
+@pytest.mark.soak
 def test_demo_repairs_a_replica(lowest: Installation) -> None:
     output = lowest.run_in_terminal("kvstore", "demo", "--rows=1000", "--interval-seconds=0.1")
     assert b"all replicas identical" in output

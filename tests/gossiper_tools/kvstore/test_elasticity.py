@@ -93,6 +93,7 @@ class Load:
 
 
 @pytest.mark.timeout(1_200)
+@pytest.mark.soak
 def test_cluster_grows_shrinks_and_loses_nodes_under_load(
     cluster_factory: ClusterFactory,
     node_factory: NodeFactory,
