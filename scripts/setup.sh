@@ -75,7 +75,7 @@ else
     echo "setup: installing the package, its dependencies and the group '$group' into .venv (first run only)"
     case $group in
         test) pip install --editable '.[test]' --group lint ;;
-        dev) pip install --editable '.[test]' --group dev ;;
+        dev) pip install --no-compile --editable '.[test]' --group dev ;; # Few of its modules are ever imported.
         *) pip install --editable . --group "$group" ;;
     esac
 fi
