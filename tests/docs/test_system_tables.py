@@ -61,13 +61,17 @@ def test_workers_that_start_together_get_one_id(kind: str, location: str) -> Non
         assert len(set(executor.map(start, range(barrier.parties)))) == 1
 
 
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    extract_last_release(directory := tmp_path_factory.mktemp("release"))
+    return directory
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_database_of_the_last_release_keeps_its_name_and_then_its_cluster(
-    kind: str, location: str, tmp_path: Path, eventually: Callable[..., None]
+    kind: str, location: str, old: Path, tmp_path: Path, eventually: Callable[..., None]
 ) -> None:
     example = "sqlite_store.py" if kind == "sqlite3" else "sqlalchemy_table.py"
-    (old := tmp_path / "release").mkdir()
-    extract_last_release(old)
     stdin = "import os, runpy, sys; sys.stdin = open(os.pipe()[0]); sys.argv.pop(0)"  # The input must not end.
     run = f"{stdin}; runpy.run_path(sys.argv[0], run_name='__main__')"
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import shutil
+import json
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -51,10 +52,29 @@ def test_every_alert_rule_has_a_case() -> None:
     assert {rule["alert"] for rule in rules} == {alert for alert, *_ in CASES}
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="requires promtool, which comes with Prometheus")
+def run_promtool(*arguments: str | Path) -> None:
+    command = [find_program("promtool"), *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def run_tests_by_alert(rules: dict[str, Any], tests: list[dict[str, Any]], directory: Path) -> None:
+    """Run each test with only the rules of the alert that is its name. promtool would evaluate all for every test."""
+    alerts = sorted({test["name"] for test in tests})
+    for alert in alerts:
+        groups = [
+            group | {"rules": [rule for rule in group["rules"] if rule["alert"] == alert]} for group in rules["groups"]
+        ]
+        (directory / f"{alert}.rules").write_text(json.dumps({"groups": groups}))
+        selected = [test for test in tests if test["name"] == alert]
+        (directory / alert).write_text(json.dumps({"rule_files": [f"{alert}.rules"], "tests": selected}))
+    run_promtool("test", "rules", *(directory / alert for alert in alerts))
+
+
 def test_alerts_fire_for_unhealthy_nodes_only(tmp_path: Path) -> None:
     tests = [
         {
+            "name": alert,
             "interval": "1m",
             "input_series": [
                 {"series": key, "values": text} for key, text in (HEALTHY_SERIES | {name: values}).items()
@@ -70,11 +90,8 @@ def test_alerts_fire_for_unhealthy_nodes_only(tmp_path: Path) -> None:
         for alert, name, healthy, unhealthy in CASES
         for values, expected_samples in ((healthy, []), (unhealthy, [{"labels": "{}", "value": 1}]))
     ]
-    path = tmp_path / "tests.yml"
-    path.write_text(yaml.safe_dump({"rule_files": [str(RULES_PATH)], "tests": tests}))
-    for arguments in ("check", "rules", str(RULES_PATH)), ("test", "rules", str(path)):
-        result = subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=60, check=False)
-        assert result.returncode == 0, result.stdout + result.stderr
+    run_promtool("check", "rules", RULES_PATH)
+    run_tests_by_alert(yaml.safe_load(RULES_PATH.read_text()), tests, tmp_path)
 
 
 def test_healthy_cluster_neither_hides_nor_shares_the_alerts_of_another(tmp_path: Path) -> None:
@@ -85,7 +102,6 @@ def test_healthy_cluster_neither_hides_nor_shares_the_alerts_of_another(tmp_path
         group["rules"] = [
             rule | replacement if rule["alert"] == replacement["alert"] else rule for rule in group["rules"]
         ]
-    (tmp_path / "alerts.yml").write_text(yaml.safe_dump(rules))
 
     def label_series(cluster: str, changes: dict[str, str]) -> list[dict[str, str]]:
         series = []
@@ -96,6 +112,7 @@ def test_healthy_cluster_neither_hides_nor_shares_the_alerts_of_another(tmp_path
 
     tests = [
         {
+            "name": alert,
             "interval": "1m",
             "input_series": label_series(first, {name: healthy}) + label_series(second, {name: unhealthy}),
             "promql_expr_test": [
@@ -108,11 +125,7 @@ def test_healthy_cluster_neither_hides_nor_shares_the_alerts_of_another(tmp_path
         }
         for alert, name, healthy, unhealthy in CASES
     ]
-    path = tmp_path / "tests.yml"
-    path.write_text(yaml.safe_dump({"rule_files": ["alerts.yml"], "tests": tests}))
-    command = [find_program("promtool"), "test", "rules", str(path)]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert result.returncode == 0, result.stdout + result.stderr
+    run_tests_by_alert(rules, tests, tmp_path)
 
 
 def test_each_node_that_is_down_is_named_if_the_scraper_has_its_own_label_endpoint(tmp_path: Path) -> None:
@@ -133,6 +146,4 @@ def test_each_node_that_is_down_is_named_if_the_scraper_has_its_own_label_endpoi
         "alert_rule_test": [{"eval_time": "1h", "alertname": rule["alert"], "exp_alerts": alerts}],
     }
     (path := tmp_path / "tests.yml").write_text(yaml.safe_dump({"rule_files": [str(RULES_PATH)], "tests": [test]}))
-    command = [find_program("promtool"), "test", "rules", str(path)]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert result.returncode == 0, result.stdout + result.stderr
+    run_promtool("test", "rules", path)
