@@ -73,9 +73,10 @@ if [ "$group" = runtime ]; then
     pip install --editable .
 else
     echo "setup: installing the package, its dependencies and the group '$group' into .venv (first run only)"
+    # The tests import few of the modules that they install, and compile those on first use.
     case $group in
-        test) pip install --editable '.[test]' --group lint ;;
-        dev) pip install --no-compile --editable '.[test]' --group dev ;; # Few of its modules are ever imported.
+        test) pip install --no-compile --editable '.[test]' --group lint ;;
+        dev) pip install --no-compile --editable '.[test]' --group dev ;;
         *) pip install --editable . --group "$group" ;;
     esac
 fi
