@@ -8,6 +8,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from effort import in_soak
 from placed_dicts import ENDPOINTS, KEYS, Node, Rows, are_placed, fail, in_cluster, place, set_ring, start
 
 from antientropy import (
@@ -40,7 +41,7 @@ def count_scans(nodes: list[Node]) -> int:
     return sum(node.scan_count for node in nodes)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [0, 1, 5, *in_soak(2, 3, 4)])
 def test_one_repair_from_any_node_leaves_each_row_on_exactly_its_owners(seed: int) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 
 import httpx
 import pytest
+from effort import in_soak
 from example_programs import CLIENT, Program, Programs, request_json
 from pages import find_example, find_files
 
@@ -153,12 +154,11 @@ def test_development_server_keeps_its_flags_through_tests_and_a_reload(
     [
         ("fastapi", f"{UVICORN} shop:app"),
         ("fastapi", f"{GUNICORN} --preload --worker-class uvicorn.workers.UvicornWorker shop:app"),
-        ("flask", f"{GUNICORN} catalog:app"),
         ("flask", f"{GUNICORN} --preload --threads 4 catalog:app"),
         ("django", f"{GUNICORN} --preload mysite.wsgi"),
-        ("django", f"{UVICORN} mysite.asgi:application"),
+        *in_soak(("flask", f"{GUNICORN} catalog:app"), ("django", f"{UVICORN} mysite.asgi:application")),
     ],
-    ids=["fastapi", "fastapi-preload", "flask", "flask-preload", "django-preload", "django-asgi"],
+    ids=["fastapi", "fastapi-preload", "flask-preload", "django-preload", "flask", "django-asgi"],
 )
 def test_recycled_workers_lose_no_flag(command: str, project: Project, eventually: Eventually) -> None:
     server = project.serve(command)

@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 from commands import call_nodetool
-from effort import scale_for_soak
+from effort import in_soak, scale_for_soak
 from example_programs import EXAMPLES
 from pages import assert_output_matches, find_sessions
 
@@ -185,15 +185,17 @@ def test_last_node_keeps_its_rows_and_stops_at_the_end_of_its_input(start: Start
     assert "Traceback" not in node.log.read_text()
 
 
-def test_no_get_misses_while_three_nodes_join_and_three_leave(start: Start) -> None:
+@pytest.mark.parametrize("old_count", [1, *in_soak(3)])
+def test_no_get_misses_while_three_nodes_join_and_the_old_ones_leave(start: Start, old_count: int) -> None:
+    """All owners of some partitions change at once."""
     old = [start()]
     old[0].count()
-    old += [start(), start()]
+    old += [start() for _ in range(old_count - 1)]
     for node in old:
         node.count()
     old[0].send(*(f"put k{number} v" for number in range(KEY_COUNT)))
     old[0].count()
-    assert sum(node.count() for node in old) >= 2 * KEY_COUNT
+    assert sum(node.count() for node in old) >= (old_count // 2 + 1) * KEY_COUNT
 
     def read_until(reader: Node, is_done: Callable[[], bool]) -> None:
         replies = []

@@ -91,7 +91,7 @@ def test_channel_serves_other_threads_and_closes_after_interrupted_calls(has_tls
             lambda: list(channel.unary_stream("/test/Repeat")(b"x", timeout=20)),
         )
         with send_signals() as interrupter:
-            for call in calls * scale_for_soak(500):
+            for call in calls * scale_for_soak(250, factor=8):
                 interrupter.interrupt(call, within_seconds=0.001)
                 assert call_in_thread(call) == [b"x"] * 2
         call_in_thread(channel.close)

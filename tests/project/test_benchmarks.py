@@ -414,6 +414,7 @@ def test_equal_shards_are_repaired_without_reading_rows() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+@pytest.mark.soak
 def test_node_that_missed_writes_receives_its_share_of_them() -> None:
     (case,) = run_benchmark("missed_writes", "--nodes=4", "--rows=200", "--writes=50")["cases"]
     assert 0 < case["rows_missed"] == case["rows_streamed"] < 50

@@ -58,18 +58,21 @@ def test_network_that_alters_a_published_value_is_detected(monkeypatch: pytest.M
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_network_that_never_heals_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimulatedNetwork, "heal", lambda *_, **__: None)
     assert_detected("core_not_alive", seeds=(3, *SEEDS), seconds=20)  # Few seeds cut off a core member.
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_member_that_takes_its_role_back_after_a_pause_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CoreInterface, "has_paused", False)
     assert_detected("role_taken_back", seeds=(118, 184, 334, 424), schedules=True, seconds=1)
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_generation_that_a_running_peer_knows_and_a_node_reuses_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "gossiper.member.protocol.startup.next_generation", lambda saved, *_: (saved or 1_800_000_000) + 1
@@ -78,12 +81,14 @@ def test_generation_that_a_running_peer_knows_and_a_node_reuses_is_detected(monk
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_timeout_that_does_not_grow_with_the_overload_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossiper.core.detection.timeouts.compute_timeout_factor", lambda _: 1.0)
     assert_detected("healthy_member_convicted", seeds=(2100031,), overload=True)
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_gossip_that_stays_more_frequent_after_an_overload_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     start_round = LocalHealth.start_round
 
@@ -97,12 +102,14 @@ def test_gossip_that_stays_more_frequent_after_an_overload_is_detected(monkeypat
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_write_without_a_quorum_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(View, "is_write_quorum", lambda _view, host_ids: bool(host_ids))
     assert_detected("not_durable", store=True, seconds=STORE_SECONDS)
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_read_without_a_quorum_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(View, "is_read_quorum", lambda view, host_ids: not view.complete.isdisjoint(host_ids))
     assert_detected("not_linearizable", "version_regressed", store=True, seconds=STORE_SECONDS)
@@ -142,6 +149,7 @@ def test_history_is_linearizable_until_its_last_read(history: list[Operation]) -
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_store_that_drops_too_many_rows_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     drop_range = MemoryRowStore.drop_range
     monkeypatch.setattr(MemoryRowStore, "drop_range", lambda store, _range: drop_range(store, TokenRange.full()))
@@ -149,12 +157,14 @@ def test_store_that_drops_too_many_rows_is_detected(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_exception_that_is_only_logged_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemoryRowStore, "purge", lambda *_: 1 / 0)
     assert_detected("internal_error", seeds=SEEDS[:3], store=True, seconds=STORE_SECONDS)
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_store_that_does_not_read_its_keys_again_after_an_exception_is_detected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -169,6 +179,7 @@ def test_store_that_does_not_read_its_keys_again_after_an_exception_is_detected(
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_store_that_scans_again_after_an_exception_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     def forget_index(store: ApplicationRowStore) -> None:
         if store._unsettled is not None:
@@ -232,12 +243,14 @@ def assert_gap_detected(*invariants: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_repair_that_gives_a_session_the_span_of_its_ranges_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TokenSet, "of", lambda *ranges: TokenSet((TokenSet(ranges).span,)))
     assert_gap_detected("gap_included")
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_session_that_treats_the_span_as_its_range_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     create = RepairSession.__init__
 
@@ -251,6 +264,7 @@ def test_session_that_treats_the_span_as_its_range_is_detected(monkeypatch: pyte
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_watermarks_that_are_adopted_in_gaps_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     admit = WatermarkStore.admit_session
 
@@ -263,6 +277,7 @@ def test_watermarks_that_are_adopted_in_gaps_are_detected(monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_snapshot_that_includes_gaps_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     snapshot = Replica.snapshot
 
@@ -274,6 +289,7 @@ def test_snapshot_that_includes_gaps_is_detected(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_confirmation_that_includes_gaps_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     confirm = BatchClient.confirm
 
@@ -287,6 +303,7 @@ def test_confirmation_that_includes_gaps_is_detected(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_store_that_ignores_fencing_tokens_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     write = Tenures.write
 

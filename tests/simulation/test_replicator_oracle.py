@@ -109,6 +109,7 @@ def test_seed_is_replayed_exactly() -> None:
     assert run_seed(Options(seed=2, replicator=True)) == run_seed(Options(seed=2, replicator=True))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("defect", DEFECTS)
 def test_defect_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
     replacement, first_seed, invariant = DEFECTS[defect]

@@ -174,16 +174,19 @@ def test_seed_is_replayed_exactly() -> None:
     assert run_seed(options) == result
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("defect", DEFECTS)
 def test_defect_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert_defect_is_found(DEFECTS[defect], monkeypatch, 3, 20)  # Every third seed has as many copies.
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("defect", SCHEDULER_DEFECTS)
 def test_defect_of_schedulers_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert_defect_is_found(SCHEDULER_DEFECTS[defect], monkeypatch, 4, 1)  # Every fourth seed has schedulers.
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("defect", DISK_DEFECTS)
 def test_defect_of_a_handoff_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert_defect_is_found(DISK_DEFECTS[defect], monkeypatch, 6, 20)

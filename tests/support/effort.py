@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
-from typing import Final
+from typing import Any, Final
+
+import pytest
 
 #: True in ``make soak``, which runs every test file that uses Hypothesis or this module.
 IS_SOAK: Final = bool(os.environ.get("NEW_EXAMPLES"))
@@ -12,3 +14,9 @@ IS_SOAK: Final = bool(os.environ.get("NEW_EXAMPLES"))
 def scale_for_soak(count: int, factor: int = 4) -> int:
     """Return `count` examples or seeds, or `factor` times as many in ``make soak``."""
     return count * factor if IS_SOAK else count
+
+
+def in_soak(*cases: object) -> list[Any]:
+    """Return the parameters of further cases, which only ``make soak`` runs. A tuple holds several arguments."""
+    marks = pytest.mark.slow, pytest.mark.soak
+    return [pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=marks) for case in cases]

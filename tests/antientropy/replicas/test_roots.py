@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from effort import scale_for_soak
 from numpy.typing import NDArray
 
 from antientropy import LmdbRowStore, MemoryRowStore, Row, TokenRange
@@ -39,7 +40,7 @@ def split_ring(firsts: Sequence[int]) -> list[TokenRange]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(scale_for_soak(4)))
 def test_roots_match_the_oracle(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
     keys = [b"%d" % number for number in range(150)]

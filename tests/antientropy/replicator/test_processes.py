@@ -24,6 +24,7 @@ import polling
 import pytest
 import redis
 from commands import call_nodetool
+from effort import in_soak
 from example_programs import EXAMPLES, Programs
 from pages import assert_output_matches, find_code_blocks, find_sessions
 from skips import find_program
@@ -110,7 +111,7 @@ def host(tmp_path: Path) -> Iterator[Host]:
         yield Host(tmp_path, stack)
 
 
-@pytest.mark.parametrize("kind", own_stores.STORES)
+@pytest.mark.parametrize("kind", ["sqlite", "redis", *in_soak("dict")])
 def test_no_write_is_lost_under_writers_and_a_kill(host: Host, tmp_path: Path, kind: str) -> None:
     prefix = host.start_redis() if kind == "redis" else tmp_path
     locations = [f"{prefix}/{number}" for number in range(3)]

@@ -17,7 +17,7 @@ from gossiper.testing import MemoryCluster
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(scale_for_soak(6, factor=8)))
+@pytest.mark.parametrize("seed", range(scale_for_soak(3, factor=16)))
 def test_every_write_arrives_soon_after_random_faults(seed: int) -> None:
     """No write may be left to the hourly repair, whatever has happened to its push."""
 

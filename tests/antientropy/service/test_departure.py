@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+from effort import in_soak
 from placed_dicts import ENDPOINTS, KEYS, Node, Rows, are_placed, fail, in_cluster, place, set_ring, start
 
 from antientropy import ApplicationStore, RepairService
@@ -41,7 +42,7 @@ def get_status(observer: Node, node: Node) -> str:
     return view.status
 
 
-@pytest.mark.parametrize("copies", [1, 2, 3])
+@pytest.mark.parametrize("copies", [1, 3, *in_soak(2)])
 @pytest.mark.parametrize("is_concurrent", [False, True])
 def test_three_of_five_nodes_leave_without_a_loss(copies: int, is_concurrent: bool) -> None:
     @in_cluster

@@ -93,7 +93,7 @@ def test_tree_matches_the_rows_after_each_interrupted_call(store: Store, monkeyp
     with send_signals() as interrupter:
         replica = Replica(store, tree_depth=1)
         replica.open()
-        for number in range(scale_for_soak(1_000, factor=8)):
+        for number in range(scale_for_soak(400, factor=20)):
             interrupter.interrupt(partial(call, number), within_seconds=0.001)
             call_in_thread(partial(check_store, store, replica))
     replica.close()

@@ -6,6 +6,7 @@ import asyncio
 from itertools import combinations
 
 import pytest
+from effort import in_soak
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, format_explanation
@@ -231,7 +232,7 @@ async def test_pauses_that_are_ten_minutes_apart_are_learned(cluster: Members) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [2, 3, 4, 12])
+@pytest.mark.parametrize("size", [2, 3, 4, *in_soak(12)])
 @cluster_of(0)
 async def test_member_is_up_after_each_long_pause_and_leaves_the_role_to_its_successor(
     cluster: Members, size: int, caplog: pytest.LogCaptureFixture
