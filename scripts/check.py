@@ -43,7 +43,7 @@ SLOW_CHECKS = {
     ],
     "generated code": [sys.executable, "-m", "scripts.generate", "--check"],
 }
-"""The static checks of ``make test-slow``. mypy needs every package that a test, an example or a script imports."""
+"""The static checks of ``make test-slow``. mypy needs every package that an example or a script imports."""
 
 
 def run_static_checks(checks: dict[str, list[str]]) -> bool:

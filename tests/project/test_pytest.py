@@ -34,5 +34,5 @@ def test_pytest_works_after_the_command_that_it_names(tmp_path: Path) -> None:
     assert install_command in (ROOT / "README.md").read_text()
 
     run(install_command)
-    assert "1 passed" in run("pytest tests/project/formats --pdb -k test_serialized_merkle_tree")
+    assert "1 passed" in run("pytest tests --pdb -k test_serialized_merkle_tree")
     assert "3 workers" in run("pytest tests/project/formats -k test_serialized_merkle_tree")

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import pytest
 
-#: True in ``make soak``, which runs every test file that uses Hypothesis or this module.
+#: True in ``make soak``, which runs every test file that uses Hypothesis or ``scale_for_soak``.
 IS_SOAK: Final = bool(os.environ.get("NEW_EXAMPLES"))
 
 

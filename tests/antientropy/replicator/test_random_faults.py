@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from effort import scale_for_soak
+from effort import in_soak
 from replicated_dicts import HOUR, Store, fail, in_cluster, list_workers, start_settled
 
 from gossiper import AsyncGossiper, DeliveryError
@@ -17,7 +17,7 @@ from gossiper.testing import MemoryCluster
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(scale_for_soak(3, factor=16)))
+@pytest.mark.parametrize("seed", [0, 2, 5, *in_soak(1, 3, 4, *range(6, 48))])  # CI has two to four stores.
 def test_every_write_arrives_soon_after_random_faults(seed: int) -> None:
     """No write may be left to the hourly repair, whatever has happened to its push."""
 
