@@ -39,6 +39,8 @@ SLOW_CHECKS = {
     "types": [sys.executable, "-m", "mypy", "--no-error-summary"],
     "types on Windows": [
         *(sys.executable, "-m", "mypy", "--no-error-summary", "--platform=win32", "--cache-dir=.mypy_cache/win32"),
+        # This core imports nothing that differs by platform, and its calls of NumPy take half of mypy's time.
+        *("--exclude=^antientropy/core/", "--follow-imports=silent"),
         *("gossiper", "antientropy", "gossiper_tools", "peerkit", "tests/windows"),
     ],
     "generated code": [sys.executable, "-m", "scripts.generate", "--check"],
