@@ -105,6 +105,7 @@ def test_stores_keep_their_rows(seed: int) -> None:
     assert run_seed(options).violation is None, options.command()
 
 
+@pytest.mark.soak
 def test_seed_is_replayed_exactly() -> None:
     assert run_seed(Options(seed=2, replicator=True)) == run_seed(Options(seed=2, replicator=True))
 

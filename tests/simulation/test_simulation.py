@@ -11,6 +11,7 @@ from random import Random
 
 import pytest
 from click.testing import CliRunner
+from effort import in_soak
 
 from tests.simulation.__main__ import main
 from tests.simulation.faults import FAULTS
@@ -152,7 +153,9 @@ def test_every_fault_has_a_rate() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [[], ["--store"], ["--store", "--database"]], ids=["gossip", "store", "database"])
+@pytest.mark.parametrize(
+    "kind", [[], *in_soak(["--store"], ["--store", "--database"])], ids=["gossip", "store", "database"]
+)
 def test_run_is_deterministic(kind: list[str]) -> None:
     """A seed always produces the same result, even in another process with a different string hash seed."""
     seed = 5 if kind else 104  # These runs are short.

@@ -111,7 +111,7 @@ def host(tmp_path: Path) -> Iterator[Host]:
         yield Host(tmp_path, stack)
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "redis", *in_soak("dict")])
+@pytest.mark.parametrize("kind", ["sqlite", *in_soak("dict", "redis")])
 def test_no_write_is_lost_under_writers_and_a_kill(host: Host, tmp_path: Path, kind: str) -> None:
     prefix = host.start_redis() if kind == "redis" else tmp_path
     locations = [f"{prefix}/{number}" for number in range(3)]

@@ -68,6 +68,7 @@ def test_buttons_work_by_keyboard_on_a_phone(chromium: str) -> None:
         expect(page.locator("#events")).to_contain_text("node3 is down")
 
 
+@pytest.mark.soak
 def test_five_members_and_the_repair_fit_a_laptop_and_no_next_repair_is_announced(chromium: str) -> None:
     with (
         local_cluster("--nodes", "5", "--repair-period-seconds", "0") as cluster,

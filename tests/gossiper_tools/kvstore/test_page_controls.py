@@ -109,6 +109,9 @@ def test_node_that_has_missed_writes_is_marked_until_a_repair_whose_whole_count_
 
     site.find_button("kill node1").click()
     expect(page.locator("#holders")).to_contain_text("down")
+    expect(page.locator("#repair")).to_contain_text("no repair scheduled")
+    expect(page.locator("#repair")).not_to_contain_text("Next repair")
+    expect(page.locator("#members")).not_to_contain_text("kvstore.roster")
     miss_writes(b"second")
     button.click()
     expect_repaired(count)
