@@ -366,7 +366,6 @@ def wait_for_ring(nodes: Sequence[AppNode]) -> None:
     )
 
 
-@pytest.mark.soak
 def test_ring_is_upgraded_and_rolled_back(old: Release, new: Release, tmp_path: Path, exit_stack: ExitStack) -> None:
     """Each restart loses the node's rows, and the ring changes before each repair."""
     nodes = start_ring(dict.fromkeys(NAMES, old), tmp_path, exit_stack)

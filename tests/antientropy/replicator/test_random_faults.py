@@ -17,7 +17,8 @@ from gossiper.testing import MemoryCluster
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 2, 5, *in_soak(1, 3, 4, *range(6, 48))])  # CI has two to four stores.
+# The seeds of CI have each number of stores and of workers.
+@pytest.mark.parametrize("seed", [0, 1, 2, 5, *in_soak(3, 4, *range(6, 48))])
 def test_every_write_arrives_soon_after_random_faults(seed: int) -> None:
     """No write may be left to the hourly repair, whatever has happened to its push."""
 

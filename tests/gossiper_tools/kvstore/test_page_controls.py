@@ -93,6 +93,7 @@ def test_node_that_has_missed_writes_is_marked_until_a_repair_whose_whole_count_
         expect(page.locator("#running")).to_contain_text(
             re.compile(rf"Last repair, .*completed.*\D{count} rows differed")
         )
+        expect(page.locator("#repair")).to_contain_text(re.compile(r"All \d+ ranges"))
         expect(page.locator("#repair-error")).to_be_hidden()
 
     site.find_button("kill node1").click()
