@@ -27,6 +27,7 @@ _COLUMNS: Final = np.dtype([("token", ">u8"), ("version", ">u8"), ("digest", ">u
 _CHUNK_RECORDS: Final = 512
 
 get_key: Final[Callable[[bytes], bytes]] = itemgetter(slice(HEADER.size, None))
+get_digest: Final[Callable[[bytes], bytes]] = itemgetter(slice(16, 32))
 _get_header: Final = itemgetter(slice(HEADER.size))
 
 
@@ -47,6 +48,11 @@ def to_digests(records: Iterable[bytes]) -> RowDigests:
 def get_size(record: bytes) -> int:
     """Return the size of the key and the value of a row."""
     return int.from_bytes(record[HEADER.size - 4 : HEADER.size], "big")
+
+
+def get_fingerprint(record: bytes | None) -> int:
+    """Return the low half of the digest, or 0 for no row."""
+    return 0 if record is None else int.from_bytes(record[24:32], "big")
 
 
 def is_tombstone(record: bytes) -> bool:
@@ -114,6 +120,11 @@ class RowIndex:
         """Return the index of ``records``, which include ``tombstones``. This sorts both lists."""
         rows, by_version = _SortedRecords.build(records), _SortedRecords.build(tombstones, _order_by_version)
         return cls(rows, by_version, len(records), len(tombstones), stored_bytes)
+
+    @classmethod
+    def from_records(cls, records: list[bytes]) -> Self:
+        """Return the index of ``records``, which it sorts."""
+        return cls.build(records, [*filter(is_tombstone, records)], sum(map(get_size, records)))
 
     def replace(self, removed: Sequence[bytes], added: Sequence[bytes]) -> Self:
         """Return the index without the records ``removed``, and with the records ``added``."""

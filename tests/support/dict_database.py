@@ -21,6 +21,12 @@ class DictDatabase:
         functions = map(forward, ("scan", "get", "save", "drop"))
         return ApplicationRowStore(*functions, system_table=self.system_table, **options)
 
+    def read(self) -> dict[Any, Any]:
+        return {key: value for key, _, value in self.rows.values() if value is not None}
+
+    def edit(self, key: Any, value: Any = "edited") -> None:
+        self.rows[key] = key, self.rows[key][1], value
+
     def back_up(self) -> DictDatabase:
         return deepcopy(self)
 

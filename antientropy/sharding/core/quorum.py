@@ -101,9 +101,13 @@ class View:
         """Return True if ``host_ids`` can serve both reads and writes."""
         return self.is_read_quorum(host_ids) and self.is_write_quorum(host_ids)
 
+    def has_all_rows(self, host_ids: Collection[str]) -> bool:
+        """Return True if the complete ones of ``host_ids`` have each acknowledged row, whichever of them missed it."""
+        return len(self.complete.intersection(host_ids)) > self.read_factor - count_majority(self.read_factor)
+
     def can_lose(self, host_id: str) -> bool:
-        """Return True if the other complete members have each acknowledged row, whichever of them missed it."""
-        return len(self.complete - {host_id}) > self.read_factor - count_majority(self.read_factor)
+        """Return True if the other complete members have each acknowledged row."""
+        return self.has_all_rows(self.complete - {host_id})
 
 
 def reconcile(view: View, replies: Mapping[str, Mapping[bytes, Row]]) -> tuple[dict[bytes, Row], list[Row]]:

@@ -42,7 +42,7 @@ def test_store_with_a_hidden_record_does_not_open(position: int, deleted: bool, 
 def test_full_check_finds_a_record_that_was_hidden_later(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path) as store, Replica(store) as replica:
         fill(store)
-        replica.check_rows(lambda _: None)
+        replica.store.check_rows(lambda _: None)
         hide_last_record(tmp_path, 0)
         with pytest.raises(StoreCorruptError, match="instead of"):
-            replica.check_rows(lambda _: None)
+            replica.store.check_rows(lambda _: None)
