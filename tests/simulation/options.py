@@ -141,7 +141,11 @@ DATABASE_FAULT_RATES: Final[Mapping[str, Rate]] = {
     "slow_functions": Rate(0.4, 0.05, 0.2),
     "crash_at_write": Rate(0.6, 0.1, 0.3),
     "restore": Rate(0.6, 0.15, 0.4),
+    "broken_table": Rate(0.4, 0.1, 0.3),
+    "outside_edit": Rate(0.7, 0.15, 0.5),
+    "lost_commits": Rate(0.5, 0.15, 0.5),
 }
+DATABASE_ACTION_RATES: Final[Mapping[str, Rate]] = {"bad_row": Rate(0.6, 0.2, 1.0)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -208,6 +212,9 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
         factor = rng.choices([1, 2, 3, 5], [4, 4, 11, 1])[0]
         fault_rates = {**STORE_FAULT_RATES, **(DATABASE_FAULT_RATES if options.database else {})}
         rates = STORE_ACTION_RATES if rng.random() < FAULTLESS_FRACTION else {**STORE_ACTION_RATES, **fault_rates}
+        if options.database:  # A table is damaged only while no disk is being lost, so odd seeds lose none.
+            losses = ("remove", "replace", "wipe", "restore") if options.seed % 2 else ()
+            rates = {name: rate for name, rate in {**rates, **DATABASE_ACTION_RATES}.items() if name not in losses}
         return replace(
             swarm,
             nodes=options.nodes or max(2, factor + rng.choice([0, 0, 1])),

@@ -17,6 +17,7 @@ from tests.simulation.__main__ import main
 from tests.simulation.faults import FAULTS
 from tests.simulation.jobs.plan import FAMILIES
 from tests.simulation.options import (
+    DATABASE_ACTION_RATES,
     DATABASE_FAULT_RATES,
     GOSSIP_RATES,
     JOB_SECONDS,
@@ -84,6 +85,8 @@ def test_store_is_linearizable_and_comes_to_rest() -> None:
 def test_store_in_a_failing_database_is_linearizable_and_comes_to_rest() -> None:
     missing = {"writes", "reads", "requests that had to succeed", "scans of a backup", "crashes before save"}
     missing |= {"failures before table write", "failures after table write"}
+    missing |= {"outside edits", "restarts with a changed table", "lost commits", "rows restored", "rows undone"}
+    missing |= {"converted keys", "converted values", "checks of a broken table"}
     for name in ("scan", "get", "save", "drop"):
         missing |= {f"failures {moment} {name}" for moment in ("before", "within", "after")}
     for seed in DATABASE_SEEDS:
@@ -149,7 +152,12 @@ def test_starved_member_may_be_convicted_once_each_voter_has_probed_for_the_long
 
 def test_every_fault_has_a_rate() -> None:
     assert FAULTS.keys() == GOSSIP_RATES.keys() | LEADER_RATES.keys() | LATE_GOSSIP_RATES.keys()
-    assert STORE_FAULTS.keys() == STORE_ACTION_RATES.keys() | STORE_FAULT_RATES.keys() | DATABASE_FAULT_RATES.keys()
+    assert STORE_FAULTS.keys() == {
+        *STORE_ACTION_RATES,
+        *STORE_FAULT_RATES,
+        *DATABASE_ACTION_RATES,
+        *DATABASE_FAULT_RATES,
+    }
 
 
 @pytest.mark.slow
