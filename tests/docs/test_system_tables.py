@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 import runpy
+import socket
 import sqlite3
 import threading
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,6 +18,7 @@ import pytest
 import sqlalchemy as sa
 from commands import call_nodetool
 from example_programs import EXAMPLES, Programs
+from polling import wait_until
 from postgres import run_postgres
 from releases import extract_last_release
 
@@ -67,24 +69,37 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_database_of_the_last_release_keeps_its_name_and_then_its_cluster(
-    kind: str, location: str, old: Path, tmp_path: Path, eventually: Callable[..., None]
-) -> None:
-    example = "sqlite_store.py" if kind == "sqlite3" else "sqlalchemy_table.py"
+def read_store_name(example: Path, location: str, directory: Path) -> str:
+    """Run an example on the database at ``location``, and return the name of its store."""
     stdin = "import os, runpy, sys; sys.stdin = open(os.pipe()[0]); sys.argv.pop(0)"  # The input must not end.
     run = f"{stdin}; runpy.run_path(sys.argv[0], run_name='__main__')"
+    with ExitStack() as stack:
+        node = Programs(directory, stack).start(uuid.uuid4().hex, "-c", run, str(example), location)
+        wait_until(lambda: bool(re.search(r" at 127.0.0.1:\d+", node.log)), "the example is not running", WAIT_SECONDS)
+        endpoint = re.findall(r" at (127.0.0.1:\d+)", node.log)[0]
+        (name,) = re.findall(r"REPLICA_\w+:\d+:\w+,(.*)", call_nodetool("-h", endpoint, "gossipinfo").out)
+        return str(name)
 
-    def read_name(root: Path) -> str:
-        with ExitStack() as stack:
-            programs = Programs(tmp_path, stack)
-            node = programs.start(uuid.uuid4().hex, "-c", run, str(root / example), location)
-            eventually(lambda: re.search(r" at 127.0.0.1:\d+", node.log), "the example has started", WAIT_SECONDS)
-            endpoint = re.findall(r" at (127.0.0.1:\d+)", node.log)[0]
-            (name,) = re.findall(r"REPLICA_\w+:\d+:\w+,(.*)", call_nodetool("-h", endpoint, "gossipinfo").out)
-            return str(name)
 
-    assert read_name(old / "examples") == read_name(EXAMPLES) == read_name(EXAMPLES) == read_name(old / "examples")
+@pytest.mark.parametrize("kind", KINDS)
+def test_database_with_the_table_store_id_keeps_its_name(kind: str, location: str, tmp_path: Path) -> None:
+    example = "sqlite_store.py" if kind == "sqlite3" else "sqlalchemy_table.py"
+    url = f"sqlite:///{location}" if kind == "sqlite3" else location
+    with sa.create_engine(url, poolclass=sa.NullPool).begin() as db:
+        db.exec_driver_sql("CREATE TABLE store_id AS SELECT '5EED1d00' AS id")
+    prefix = f"{socket.gethostname()}:{location}"
+    if kind != "sqlite3":
+        prefix = load_example()["build_store_name"](sa.make_url(url))
+    assert read_store_name(EXAMPLES / example, location, tmp_path) == f"{prefix}:5EED1d00"
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_database_of_the_last_release_keeps_its_name_and_its_cluster(
+    kind: str, location: str, old: Path, tmp_path: Path
+) -> None:
+    example = "sqlite_store.py" if kind == "sqlite3" else "sqlalchemy_table.py"
+    roots = old / "examples", EXAMPLES, EXAMPLES, old / "examples"
+    assert len({read_store_name(root / example, location, tmp_path) for root in roots}) == 1
     with ExitStack() as stack:
         node = Programs(tmp_path, stack).start("staging", example, location, GOSSIPER_CLUSTER_NAME="staging")
         assert node.process.wait(WAIT_SECONDS) == 1

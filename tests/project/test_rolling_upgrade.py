@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -151,7 +151,7 @@ def read_host_ids(release: Release, node: LocalNode | AppNode) -> dict[str, str]
 
 
 class AppNode(Child):
-    """A process of ``tests/support/upgraded_app.py``, ``upgraded_store.py`` or ``upgraded_ring.py``."""
+    """A process of one of the modules ``tests/support/upgraded_*.py``."""
 
     def __init__(self, directory: Path, port: int, seed_ports: Sequence[int]) -> None:
         super().__init__(directory)
@@ -322,29 +322,19 @@ class Ring:
             if node.endpoint in place(self._endpoints, ApplicationStore.partition_of(key))
         }
 
-    def update_on_one_owner(self, keys: Iterable[str]) -> None:
+    def update_all_on_one_owner(self) -> None:
         """Write a new version of each key, alternately to its first and its second owner."""
         writes: dict[str, dict[str, int]] = {node.endpoint: {} for node in self._nodes}
-        for number, key in enumerate(keys):
+        for number, key in enumerate(self._versions):
             self._versions[key] += 1
             writes[place(self._endpoints, ApplicationStore.partition_of(key))[number % 2]][key] = self._versions[key]
         for node in self._nodes:
             node.call("write", writes[node.endpoint])
 
-    def update_all_on_one_owner(self) -> None:
-        self.update_on_one_owner(self._versions)
-
-    def check_owners(self) -> None:
-        """Check that each owner has the newest versions."""
+    def check_rows(self) -> None:
+        """Check that each node has the newest version of the keys that it owns, and no other rows."""
         for node in self._nodes:
-            stored, owned = node.call("read"), self.select_owned(node)
-            assert {key: stored.get(key) for key in owned} == owned, node.name
-
-    def check_rows(self, with_strays: Sequence[AppNode] = ()) -> None:
-        """Check the owners, and that exactly ``with_strays`` have other rows."""
-        self.check_owners()
-        for node in self._nodes:
-            assert (node.call("read") != self.select_owned(node)) == (node in with_strays), node.name
+            assert node.call("read") == self.select_owned(node), node.name
 
 
 def start_ring(releases: dict[str, Release], directory: Path, exit_stack: ExitStack) -> list[AppNode]:
@@ -371,8 +361,8 @@ def test_ring_is_upgraded_and_rolled_back(old: Release, new: Release, tmp_path: 
     nodes = start_ring(dict.fromkeys(NAMES, old), tmp_path, exit_stack)
     ring, members = Ring(nodes), deque(nodes)
     ring.update_all_on_one_owner()
-    for node in nodes:
-        old.run_nodetool(node, "repair")
+    old.run_nodetool(nodes[0], "repair")
+    ring.check_rows()
     for node, release in plan_steps(nodes, old, new):
         node.send_command("stop")
         assert node.wait(WAIT_SECONDS_MAX) == 0
@@ -380,11 +370,8 @@ def test_ring_is_upgraded_and_rolled_back(old: Release, new: Release, tmp_path: 
         wait_for_ring(nodes)
         members.rotate()
         ring.set_members(members)
-        for other in nodes:  # A node of the old release repairs only its own partitions and rows.
-            assert new.execute_nodetool(other, "repair").status in {0, 4}
-        ring.check_owners()
-        if all(other.prefix == release.prefix for other in nodes):
-            ring.check_rows()
+        release.run_nodetool(node, "repair")
+        ring.check_rows()
     assert [node.name for node in nodes if "Traceback" in node.log_path.read_text()] == []
 
 
@@ -393,36 +380,101 @@ def test_ring_of_both_releases_is_repaired(old: Release, new: Release, tmp_path:
     new1, new2, old1, old2 = nodes
     ring = Ring(nodes)
 
-    # A quarter of the partitions have only old owners, which cannot coordinate a part.
-    assert ring.select_owned(old1).keys() & ring.select_owned(old2).keys()
+    # A quarter of the partitions have only owners of the other release, one of which must coordinate them.
+    for release, initiator, (first, second) in (old, new1, (old1, old2)), (new, old1, (new1, new2)):
+        assert ring.select_owned(first).keys() & ring.select_owned(second).keys()
+        ring.update_all_on_one_owner()
+        release.run_nodetool(initiator, "repair")
+        ring.check_rows()
+
     ring.update_all_on_one_owner()
-    new.run_nodetool(new1, "repair")
+    for node in nodes:
+        new.run_nodetool(node, "repair -pr")
     ring.check_rows()
 
-    # An old node repairs only its own partitions.
-    ring.update_on_one_owner(ring.select_owned(old1))
-    old.run_nodetool(old1, "repair")
-    ring.check_rows()
+    # Every node gets stray rows, some of which are the only copy of a version. Only gossip names the fourth node.
+    for release, initiator, members in (new, new1, [new1, new2, old1]), (old, old1, [old1, old2, new1]):
+        ring.update_all_on_one_owner()
+        ring.set_members(members)
+        release.run_nodetool(initiator, "repair")
+        ring.check_rows()
 
-    # Every node now has stray rows, some of which are the only copy of a version. Only gossip still names old2.
-    ring.update_all_on_one_owner()
-    ring.set_members([new1, new2, old1])
-    result = new.execute_nodetool(new1, "repair --output json")
-    report = json.loads(result.out)
-    assert (result.status, report["outcome"]) == (4, "partial"), result.out
-    reasons = " ".join(fault["reason"] for fault in report["faults"])
-    assert (old1.endpoint in reasons, old2.endpoint in reasons, "has no ID" in reasons) == (True, True, True)
-    ring.check_rows(with_strays=nodes)  # A new node drops nothing of which an old one is an owner.
-
-    old.run_nodetool(old1, "repair")
-    ring.check_rows(with_strays=[new1, new2, old2])
-    new.run_nodetool(old2, "repair")
-    ring.check_rows(with_strays=[new1, new2])
-    ring.set_members([new1, new2])
-    for node in old1, new2:
-        new.run_nodetool(node, "repair")
-    ring.check_rows()
+    for release, node, members in (old, new1, [old1, old2, new2]), (new, old1, [old2, new2]):
+        ring.update_all_on_one_owner()
+        ring.set_members(members)
+        release.run_nodetool(node, "decommission")
+        assert node.call("read") == {}
+        release.run_nodetool(old2, "repair")
+        ring.check_rows()
     assert [node.name for node in nodes if "Traceback" in node.log_path.read_text()] == []
+
+
+# -- a sharded store in an application's database --------------------------------------------------------------------
+
+
+def test_sharded_store_is_upgraded_grown_and_rolled_back(
+    old: Release, new: Release, tmp_path: Path, exit_stack: ExitStack
+) -> None:
+    ports = [exit_stack.enter_context(reserve_port()) for _ in range(4)]
+    *nodes, newcomer = (AppNode(tmp_path / f"node{number}", port, ports[:3]) for number, port in enumerate(ports, 1))
+    keys, expected, steps = list[str](), dict[str, str](), itertools.count()
+
+    def start(node: AppNode, release: Release) -> None:
+        node.start(release, "upgraded_shards")
+        exit_stack.callback(node.kill)
+
+    def write(node: AppNode) -> None:
+        """Add keys, and replace and delete some that earlier steps have written."""
+        step = next(steps)
+        deleted, replaced = list(expected)[::10], list(expected)[1::10]
+        keys.extend(added := [f"key{step}-{number}" for number in range(50)])
+        values = dict.fromkeys(replaced + added, f"value{step}")
+        node.call("write", values, deleted)
+        expected.update(values)
+        for key in deleted:
+            del expected[key]
+
+    def has_three_copies() -> bool:
+        copies = Counter(tuple(row) for node in nodes for row in node.call("read_table"))
+        return copies == dict.fromkeys(expected.items(), 3)
+
+    def check_rows() -> None:
+        wait_for_ring(nodes)
+        for node in nodes:
+            assert node.call("read", keys) == expected, node.name
+        # A quorum read would conceal a member that has lost its rows.
+        wait_until(has_three_copies, "a row is not in exactly three tables", WAIT_SECONDS_MAX)
+
+    def restart(node: AppNode, release: Release) -> None:
+        print(f"{node.name} moves to {release.name}")  # noqa: T201 - shown only when the test fails
+        host_ids = read_host_ids(release, node)
+        node.send_command("stop")
+        assert node.wait(WAIT_SECONDS_MAX) == 0
+        write(nodes[nodes.index(node) - 1])
+        start(node, release)
+        wait_for_ring(nodes)
+        write(node)
+        release.run_nodetool(node, "repair")
+        check_rows()
+        assert read_host_ids(release, node) == host_ids
+
+    for node in nodes:
+        start(node, old)
+        exit_stack.callback(print_log, node)
+    wait_for_ring(nodes)
+    write(nodes[0])
+    check_rows()
+    for node in nodes:
+        restart(node, new)
+
+    start(newcomer, new)
+    exit_stack.callback(print_log, newcomer)
+    nodes.append(newcomer)
+    check_rows()
+    assert newcomer.call("read_table")
+
+    restart(nodes[0], old)
+    check_logs(nodes)
 
 
 # -- kvstore ---------------------------------------------------------------------------------------------------------
@@ -563,11 +615,8 @@ def test_kvstore_delegates_repairs_to_the_other_release(
 
 def test_samples_of_the_last_release_are_unchanged(old_directory: Path) -> None:
     """A test in ``formats`` must not be silenced by overwriting its sample."""
-    # These two have data that only its own predecessors sent or read.
-    retired = {"gossip_protocol_2_requests.txt", "replicator_filling.txt"}
     for pattern in "formats/*", "gossip_protocol_*":
-        samples = old_directory.glob(f"tests/data/{pattern}")
-        paths = [path.relative_to(old_directory) for path in samples if path.name not in retired]
+        paths = [path.relative_to(old_directory) for path in old_directory.glob(f"tests/data/{pattern}")]
         assert paths
         assert [path for path in paths if (ROOT / path).read_bytes() != (old_directory / path).read_bytes()] == [], (
             ADVICE

@@ -5,10 +5,8 @@ The seeds are the first ring. Like ``upgraded_app``, it runs on the last release
 
 from __future__ import annotations
 
-import inspect
 import threading
 from pathlib import Path
-from typing import Any
 
 from upgraded_app import Row, main
 
@@ -27,9 +25,7 @@ class RingNode:
     def __init__(self, _directory: Path, endpoint: str, seeds: list[str]) -> None:
         self.member = Gossiper("upgrade", listen=endpoint, seeds=tuple(seeds))
         self._ring, self._lock, self._versions = seeds, threading.Lock(), dict[str, int]()
-        has_argument = "system_table" in inspect.signature(ApplicationStore).parameters  # The upgrade adds it.
-        options: dict[str, Any] = {"system_table": {}} if has_argument else {}
-        store = ApplicationStore(self._scan, self._merge, drop=self._drop, **options)
+        store = ApplicationStore(self._scan, self._merge, drop=self._drop, system_table={})
         self._service = RepairService(
             {"kv": store}, placement=lambda partition: place(self._ring, partition), gossiper=self.member
         )
