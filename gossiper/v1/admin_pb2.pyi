@@ -546,7 +546,7 @@ class DrainResponse(_message.Message):
     RUNS_HANDOVERS_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
     runs_handovers: _builtins.bool
-    """False from a node of an older release, whose Replicator has handed no rows over."""
+    """Always true. Otherwise the nodetool of the last release warns that a Replicator has handed no rows over."""
     def __init__(
         self,
         *,

@@ -240,17 +240,19 @@ def test_hosts_may_name_a_sole_owner_or_a_sender_but_must_share_a_range() -> Non
         assert (await c.repair(peers=[ENDPOINTS["b"]])).state is RepairState.PARTIAL
 
 
-def test_silent_member_of_the_last_release_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossiper.member.protocol.startup.__version__", "0.4.0")
-
+def test_silent_member_is_named_if_it_has_a_placement() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, _ = await start(cluster, 2, "ab")
-        stores, membership = {"other": MemoryRowStore()}, FixedMembership(ENDPOINTS["c"], [])
-        old = await cluster.start_node(ENDPOINTS["c"], setup=lambda g: RepairService(stores, membership, gossiper=g))
+        stores, membership = {"other": MemoryRowStore()}, FixedMembership(ENDPOINTS["d"], [])
+        placed = await cluster.start_node(
+            ENDPOINTS["c"],
+            setup=lambda g: RepairService({"other": MemoryRowStore()}, placement=lambda _: [g.endpoint], gossiper=g),
+        )
+        fixed = await cluster.start_node(ENDPOINTS["d"], setup=lambda g: RepairService(stores, membership, gossiper=g))
         await cluster.converged()
         assert (await a.repair()).state is RepairState.COMPLETED
-        await cluster.kill(old)
+        await asyncio.gather(cluster.kill(placed), cluster.kill(fixed))
         assert list((await a.repair()).skipped) == [ENDPOINTS["c"]]
 
 

@@ -14,8 +14,8 @@ from placed_dicts import ENDPOINTS, KEYS, Node, Rows, fail, in_cluster, place, s
 
 from antientropy import (
     ApplicationStore,
+    FixedMembership,
     RepairConfig,
-    RepairMode,
     RepairService,
     RepairState,
     TokenRange,
@@ -341,16 +341,16 @@ def change_validations(monkeypatch: pytest.MonkeyPatch, change: Callable[[Any], 
     monkeypatch.setattr(MemoryConnection, "unary", call)
 
 
-@pytest.mark.parametrize("mode", [RepairMode.REPAIR, RepairMode.PULL])
-def test_sender_that_cannot_finish_keeps_its_rows(mode: RepairMode, monkeypatch: pytest.MonkeyPatch) -> None:
-    change_validations(monkeypatch, lambda response: response.ClearField("takes_parts"))
-
+def test_owner_without_a_placement_is_named_and_the_sender_keeps_its_rows() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
-        a, b = await start_handoff(cluster)
-        result = await b.repair(mode=mode)
-        assert a.rows == b.rows == ROWS
-        assert list(result.skipped) == ([] if mode is RepairMode.PULL else [A])
+        a, store = Node("b", 1, system_table={}), ApplicationStore(scan=list, merge=fail)
+        a.rows = ROWS.copy()
+        await cluster.start_node(A, setup=a.attach)
+        await cluster.start_node(B, setup=lambda g: RepairService({"kv": store}, FixedMembership(B, []), gossiper=g))
+        await cluster.converged()
+        result = await a.repair()
+        assert (result.state, B in result.message, a.rows) == (RepairState.PARTIAL, True, ROWS)
 
 
 @pytest.mark.parametrize("change", [fail_call, lambda response: response.ClearField("ranges")])

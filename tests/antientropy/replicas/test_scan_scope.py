@@ -168,7 +168,7 @@ def test_scope_survives_its_encoding(ranges: tuple[TokenRange, ...]) -> None:
     assert codec.decode_scope(codec.encode_scope(ranges)) == ranges
 
 
-def test_request_of_an_older_release_has_all_tokens_as_its_scope() -> None:
+def test_scope_of_all_tokens_needs_no_cuts() -> None:
     assert codec.encode_scope([TokenRange.full()]) == []
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 from commands import run_nodetool
@@ -16,8 +15,7 @@ from antientropy.repair.rpc.transport import CallError
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError, Status
 from gossiper.admin import GossipAdmin
 from gossiper.testing import MemoryCluster
-from gossiper.v1 import admin_pb2
-from gossiper.v1.admin_pb2 import DrainRequest, DrainResponse, LeaveResponse
+from gossiper.v1.admin_pb2 import DrainRequest, DrainResponse, LeaveRequest, LeaveResponse
 
 ROWS = number_rows(20)
 
@@ -40,7 +38,6 @@ async def test_nodetool_hands_over_or_fails(
             assert old.member.info().gossip_active is (command == "drain" and not does_merge_work)
             assert (result.status, other.rows) == ((0, ROWS) if does_merge_work else (1, {})), result.err
             assert ("taken over" in result.err) is not does_merge_work
-            assert "older release" not in result.err
             if command == "drain":
                 other.merge = other.store_rows
                 result = await run_nodetool(capsys, "-h", old.member.endpoint, command)
@@ -68,17 +65,15 @@ def test_drain_fails_if_the_only_other_store_falls_silent_and_the_stop_tries_aga
             assert other.rows == ROWS
 
 
-@pytest.mark.parametrize("command", ["drain", "decommission"])
-async def test_nodetool_warns_if_the_node_knows_no_handover(
-    command: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    messages = SimpleNamespace(**vars(admin_pb2))
-    messages.DrainResponse = lambda **_: DrainResponse()  # The responses of an older release lack the flag.
-    messages.LeaveResponse = lambda **_: LeaveResponse()
-    monkeypatch.setattr("gossiper.member.admin.admin_pb2", messages)
-    (store := Store({}, HOUR)).attach(AsyncGossiper(GossipConfig.local()))
-    async with store.member:
-        assert "older release" in (await run_nodetool(capsys, "-h", store.member.endpoint, command)).err
+@pytest.mark.parametrize("method", ["Drain", "Leave"])
+def test_response_reports_the_handover_to_the_nodetool_of_the_last_release(method: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        store, _ = await start_settled(cluster, 2)
+        request = DrainRequest() if method == "Drain" else LeaveRequest(timeout_seconds=10)
+        response = await ServicerHandler(GossipAdmin(store.member)).unary(method, request, "")
+        assert isinstance(response, DrainResponse | LeaveResponse)
+        assert response.runs_handovers
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])

@@ -141,19 +141,6 @@ def test_resume_overrides_a_clock_that_is_ahead_and_invalid_values_are_ignored(v
         assert not (await resume(node.member)).paused
 
 
-def test_reply_names_the_running_members_of_the_last_release() -> None:
-    @in_cluster
-    async def _(cluster: MemoryCluster) -> None:
-        node, _ = [await start_scheduled(cluster, name) for name in "ab"]
-        old, stopped, plain = [await cluster.start_node(ENDPOINTS[name]) for name in "cde"]
-        for member, version in (old, "0.4.0"), (stopped, "0.4.0"), (plain, "0.5.0"):
-            await member.publish({"RELEASE_VERSION": version})
-        await cluster.stop(stopped)
-        await cluster.converged()
-        reply = await pause(node.member)
-        assert (reply.pause.old_members, reply.pause.unreached_members) == ([old.endpoint], [])
-
-
 def test_full_disk_does_not_prevent_a_pause() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:

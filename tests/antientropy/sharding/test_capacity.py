@@ -62,7 +62,7 @@ async def test_command_is_rejected_only_if_its_rows_do_not_fit(cluster: ShardedC
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["last release", "malformed reply", "no reply", "force", "full node leaves"])
+@pytest.mark.parametrize("case", ["failed call", "malformed reply", "no reply", "force", "full node leaves"])
 @in_cluster
 async def test_decommission_is_not_rejected(cluster: ShardedCluster, case: str) -> None:
     async def hang(_request: object) -> None:
@@ -71,7 +71,7 @@ async def test_decommission_is_not_rejected(cluster: ShardedCluster, case: str) 
     store, _ = await start_limited(cluster)
     store.free_bytes, handlers = 0, cluster[3].cluster_handler.handlers
     handler = {
-        "last release": AsyncMock(side_effect=CallError(grpc.StatusCode.UNIMPLEMENTED, "unknown method")),
+        "failed call": AsyncMock(side_effect=CallError(grpc.StatusCode.UNAVAILABLE, "connection reset")),
         "malformed reply": AsyncMock(return_value=MeasureStoreResponse(free_bytes=0)),
         "no reply": hang,
     }.get(case, handlers["MeasureStore"])

@@ -6,13 +6,10 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-import grpc
 import pytest
-from commands import run_nodetool, serve_admin
-from unserved_repair import UnimplementedRepairAdmin
+from commands import run_nodetool
 
 from antientropy import ApplicationStore, MemoryRowStore, RepairService
-from antientropy.v1 import admin_pb2, admin_pb2_grpc
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
@@ -138,18 +135,8 @@ async def test_error_of_the_placement_is_shown(capsys: Capture) -> None:
         (await run_nodetool(capsys, "ring", port=port)).assert_error(1, "placement(0)")
 
 
-class LastReleaseAdmin(UnimplementedRepairAdmin):
-    async def GetThrottle(self, request: Any, context: Any) -> admin_pb2.GetThrottleResponse:  # noqa: N802 - from gRPC
-        return admin_pb2.GetThrottleResponse()
-
-
 @pytest.mark.parametrize("command", ["ring", "getendpoints city"])
 async def test_node_that_cannot_describe_a_placement_is_explained(capsys: Capture, command: str) -> None:
-    def register(server: grpc.aio.Server) -> None:
-        admin_pb2_grpc.add_RepairAdminServiceServicer_to_server(LastReleaseAdmin(), server)
-
-    async with serve_admin(None, register) as port:
-        (await run_nodetool(capsys, *command.split(), port=port)).assert_error(1, "placement", "upgrade")
     async with AsyncGossiper(GossipConfig.local()) as member:
         (await run_nodetool(capsys, "-h", member.endpoint, *command.split())).assert_error(1, "placement")
 

@@ -74,7 +74,7 @@ async def test_member_that_a_peer_has_never_learned_of_is_unknown_in_its_view(
     assert views[b.endpoint] == {c.endpoint: Liveness.UNKNOWN}
     assert c.endpoint not in (views[a.endpoint] or ())
 
-    monkeypatch.setattr(opinions_module, "hash_members", lambda _state: {})  # As in an older release.
+    monkeypatch.setattr(opinions_module, "hash_members", lambda _state: {})  # As in another implementation.
     assert (await peer_views.collect_views(a._runner, 1.0))[b.endpoint] == {}
 
 
