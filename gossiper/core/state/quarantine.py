@@ -36,10 +36,6 @@ class Quarantine:
         self._temporary_entries: dict[str, tuple[int, float]] = {}
         """The rejected generation of each endpoint, and the monotonic time at which the entry expires."""
 
-    def __len__(self) -> int:
-        """Return the number of quarantine entries."""
-        return len(self._permanent_entries) + len(self._temporary_entries)
-
     def add(self, endpoint: str, generation: int, until: float) -> None:
         """Quarantine all generations of ``endpoint`` up to and including ``generation``.
 

@@ -119,7 +119,8 @@ def test_copy_that_is_only_read_takes_no_memory_for_symbols() -> None:
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak_bytes < bank.nbytes / 2
+    symbols = bank._symbols
+    assert peak_bytes < (symbols.tokens.nbytes + symbols.versions.nbytes + symbols.checksums.nbytes) / 2
 
 
 @pytest.mark.parametrize("bits", range(9))

@@ -179,5 +179,5 @@ def test_quarantine_rejects_up_to_generation_and_evicts_oldest() -> None:
     assert not quarantine.is_rejected(B, 3, 100.0)
     for n in range(QUARANTINE_ENTRIES_MAX):
         quarantine.add(f"x{n}", 1, FOREVER)
-    assert len(quarantine) == QUARANTINE_ENTRIES_MAX
+    assert len(quarantine._permanent_entries) + len(quarantine._temporary_entries) == QUARANTINE_ENTRIES_MAX
     assert not quarantine.is_rejected(A, 1, 0.0), "the oldest entry should be evicted"

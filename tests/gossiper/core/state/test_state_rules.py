@@ -544,7 +544,8 @@ def test_a_silent_non_member_is_forgotten_and_quarantined(
     for step, entries in [(60 * max(1, interval_ms / 1000) - 2**-8, 1), (2**-8, 0)]:
         node.advance(step)
         node.state.remove_expired()
-        assert len(node.state.quarantine) == entries
+        quarantine = node.state.quarantine
+        assert len(quarantine._permanent_entries) + len(quarantine._temporary_entries) == entries
 
 
 def test_members_and_endpoints_that_are_not_down_are_kept(node: StateDriver) -> None:
