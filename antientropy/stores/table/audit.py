@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import batched, compress, islice
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,6 +27,9 @@ from antientropy.stores.table.writes import Writer
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
+
+#: The size up to which a table may have only outdated rows. A larger one is more likely another store's.
+_OUTDATED_ROWS_MAX: Final = 16
 
 
 def name_keys(keys: Collection[bytes]) -> str:
@@ -126,8 +129,7 @@ class Audit:
     def inspect(self, version_min: int) -> tuple[list[bytes], list[bytes]]:
         """Compare the table with the index, and refuse it if most of its rows are foreign.
 
-        A row is the store's *own* if it has the indexed version, whatever its value. It is *outdated* if its version is
-        lower, but at least ``version_min``. Another store's table can look outdated too, but has no own rows.
+        A row is not foreign if it has the indexed version, whatever its value, or a lower one from ``version_min`` on.
 
         Returns:
             The keys that differ in both ``scan`` and ``get``, and those that differ only in ``scan``.
@@ -136,21 +138,18 @@ class Audit:
             StoreCorruptError: The table is mostly foreign. It takes no write until a later call finds otherwise.
         """
         table, (differences, row_count) = self.table, self.compare()
-        rejected_versions, outdated_count, foreign = set(table.rejected_versions.copy()), 0, list[bytes]()
+        rejected_versions, outdated, foreign = set(table.rejected_versions.copy()), list[bytes](), list[bytes]()
         for key, version in differences.items():
             indexed = to_header(record).version if (record := table.index.find(key)) else -1
-            if version is None or version == indexed or version in rejected_versions:
-                continue
-            if version_min <= version < indexed:
-                outdated_count += 1
-            else:
-                foreign.append(key)
-        own_count = row_count - outdated_count - len(foreign)
-        if len(foreign) > (own_count + outdated_count if own_count else 0):
+            if version is not None and version != indexed and version not in rejected_versions:
+                (outdated if version_min <= version < indexed else foreign).append(key)
+        if len(outdated) + len(foreign) == row_count > _OUTDATED_ROWS_MAX:
+            foreign += outdated
+        if 2 * len(foreign) > row_count:
             table.refusal = (
                 f"{len(foreign):,} of the {row_count:,} rows that scan() returns were not saved by this store, such as "
                 f"{name_keys(foreign[:3])}, so the table is left as it is; check that the functions name the right "
-                "table, or remove those rows"
+                "table, or else remove those rows"
             )
             raise StoreCorruptError(table.refusal)
         table.refusal, wrong = "", self.review(differences)

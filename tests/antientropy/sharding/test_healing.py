@@ -120,7 +120,7 @@ def test_table_whose_own_rows_have_all_changed_is_restored(change, is_running):
     async def _(cluster):
         first, _, last = shops = await start_filled(cluster, 3)
         older_rows = dict(last.database.rows)
-        await first.carts.write(CARTS)
+        await first.carts.write({key: value for key, value in CARTS.items() if key != "cart9"})
         await first.carts.put("cart0", CARTS["cart0"])
         await asyncio.sleep(1)
         changed_rows = {key: (key, version, "edited") for key, version, _ in last.database.rows.values()}
@@ -165,6 +165,17 @@ def test_wrong_table_is_refused_at_a_start_and_nothing_changes(rows, wrong):
         last.database = right
         await restart(cluster, last)
         await wait_whole(cluster, shops, CARTS | {"new": "cart"})
+
+
+def test_table_of_another_store_with_the_same_keys_is_refused():
+    @in_cluster
+    async def _(cluster):
+        *_, last = await start_filled(cluster)
+        await cluster.stop(last.member)
+        wishes = {key: (key, version - 1, "a wish") for key, version, _ in last.database.rows.values()}
+        last.database.rows = dict(wishes)
+        assert "not saved by this store" in await restart(cluster, last)
+        assert last.database.rows == wishes
 
 
 def test_scan_that_omits_rows_is_refused():
