@@ -1,12 +1,11 @@
-"""Adds a system table, and triggers that guard a replicated table, to a database on SQLite or PostgreSQL."""
+"""Adds triggers that guard a replicated table to a database on SQLite or PostgreSQL."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import sqlalchemy as sa
 
-SELECT = sa.text("SELECT value FROM system_table WHERE key = :key")
-INSERT = sa.text("INSERT INTO system_table VALUES (:key, :value) ON CONFLICT DO NOTHING")
 DELETE_ERROR = "'a repair would undo this; set deleted instead, and keep the id'"
 VERSION_ERROR = "'a repair would undo this; increase updated_at'"
 SQLITE_GUARDS = [
@@ -34,17 +33,16 @@ HAS_POSTGRES_GUARDS = sa.text("SELECT 1 FROM pg_trigger WHERE tgname = 'notes_gu
 
 
 @contextmanager
-def begin(engine: sa.Engine, *, changes_schema: bool = False) -> Iterator[sa.Connection]:
+def begin(engine: sa.Engine) -> Iterator[sa.Connection]:
     is_sqlite = engine.name == "sqlite"  # The levels override any autocommit mode, and show other workers' commits.
     with engine.execution_options(isolation_level="SERIALIZABLE" if is_sqlite else "READ COMMITTED").begin() as db:
-        if changes_schema:  # Workers that start together take turns.
-            db.exec_driver_sql("BEGIN IMMEDIATE" if is_sqlite else "SELECT pg_advisory_xact_lock(7000)")
-        yield db
+        db.exec_driver_sql("BEGIN IMMEDIATE" if is_sqlite else "SELECT pg_advisory_xact_lock(7000)")
+        yield db  # Workers that start together take turns.
 
 
 def create_notes(engine: sa.Engine, notes: sa.Table) -> None:
     """Create the table if it is missing, and make it reject the statements that a repair would undo."""
-    with begin(engine, changes_schema=True) as db:
+    with begin(engine) as db:
         notes.create(db, checkfirst=True)
         if engine.name == "sqlite" or not db.scalar(HAS_POSTGRES_GUARDS):  # CREATE TRIGGER would wait for all writers.
             guards = SQLITE_GUARDS if engine.name == "sqlite" else POSTGRES_GUARDS
@@ -52,17 +50,8 @@ def create_notes(engine: sa.Engine, notes: sa.Table) -> None:
                 db.exec_driver_sql(statement)
 
 
-class SystemTable:  # The library keeps the ID of the database and the name of its cluster here.
-    def __init__(self, engine: sa.Engine) -> None:
-        self._engine = engine
-        with begin(engine, changes_schema=True) as db:
-            if not sa.inspect(db).has_table("system_table"):
-                db.exec_driver_sql("CREATE TABLE system_table (key TEXT PRIMARY KEY, value TEXT NOT NULL)")
-                if sa.inspect(db).has_table("store_id"):  # An older database keeps its ID, and thus its name.
-                    db.exec_driver_sql("INSERT INTO system_table SELECT 'id', id FROM store_id")
-
-    def setdefault(self, key: str, value: str) -> str:
-        with begin(self._engine) as db:
-            if db.scalar(SELECT, {"key": key}) is None:  # Only a new entry waits for SQLite's write lock.
-                db.execute(INSERT, {"key": key, "value": value})
-            return str(db.scalar(SELECT, {"key": key}))
+def connect(engine: sa.Engine) -> Any:
+    """Return a connection of the engine's driver for a `SqlSystemTable`, which closes it."""
+    connection = engine.raw_connection()
+    connection.detach()
+    return connection.dbapi_connection

@@ -16,7 +16,6 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from example_programs import EXAMPLES
 from pages import find_example
 from replicated_dicts import HOUR, Store, in_cluster, number_rows, start
 
@@ -65,14 +64,13 @@ def test_write_that_raises_leaves_no_row(function: str, key: str, value: object)
 
 
 def test_recipe_names_two_files_at_one_path_differently(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(EXAMPLES)
-
     def read_name(directory: str) -> str:
         (tmp_path / directory).mkdir(exist_ok=True)
         monkeypatch.chdir(tmp_path / directory)
         g = Gossiper("toy")
         with patch.object(Stores, "offer") as offer:
-            load_recipe("SystemTable", socket=socket, path="kv.db", Replicator=Replicator, g=g, scan=list, merge=len)
+            names = {"socket": socket, "sqlite3": sqlite3, "Replicator": Replicator}
+            load_recipe("SystemTable", path="kv.db", g=g, scan=list, merge=len, **names)
         return str(offer.call_args.args[0])
 
     assert read_name("a") == read_name("a") != read_name("b")

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,10 @@ import pytest
 from commands import call_nodetool
 from example_programs import EXAMPLES
 from namespaces import require_loopback_network
-from pages import assert_output_matches
+from pages import assert_output_matches, find_example
+
+import antientropy
+from gossiper import Gossiper
 
 SOURCE = (EXAMPLES / "sharded_store.py").read_text()
 GUIDE = (EXAMPLES.parent / "docs" / "sharded-store.md").read_text()
@@ -56,7 +60,7 @@ class Cluster:
 
     def read_items(self, number: int) -> list[str]:
         with closing(sqlite3.connect(self.directory / f"{number}.db")) as db:
-            return [items for (items,) in db.execute("SELECT items FROM carts")]
+            return [items for (items,) in db.execute("SELECT value FROM carts")]
 
     def run_nodetool(self, command: str) -> str:
         result = call_nodetool("-h", self.host, *command.split())
@@ -73,6 +77,26 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 def test_example_is_short() -> None:
     assert len(SOURCE.splitlines()) <= 60
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_functions", [False, True])
+def test_code_of_the_guide_keeps_carts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], *, has_functions: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    names: dict[str, Any] = {name: getattr(antientropy, name) for name in antientropy.__all__}
+    names |= {"sqlite3": sqlite3, "closing": closing, "connect": lambda: sqlite3.connect("carts.db")}
+    names["g"] = Gossiper("shop", listen="127.0.0.1:0")
+    names["ShardedStore"] = partial(antientropy.ShardedStore, replication_factor=1)
+    store, _, requests = find_example("sharded-store.md", "SqlRowStore(").partition("\n")
+    exec(find_example("sharded-store.md", "CREATE TABLE") if has_functions else store, names)
+    exec(requests, names)
+    assert_output_matches(requests.partition("]))  # ")[2].partition("\n")[0], capsys.readouterr().out, exact=True)
+    with names["rows"] as rows:
+        rows.claim("shop")
+        assert rows.row_count == 3
+        assert rows.drop_range(antientropy.TokenRange.full()) == 3
 
 
 @pytest.mark.slow
@@ -100,7 +124,7 @@ def test_rows_survive_the_steps_of_the_guide(cluster: Cluster, eventually: Calla
         owners = {int(endpoint[-1]) for endpoint in cluster.run_nodetool(f"getendpoints {name}").split()}
         for number in owners:
             with closing(sqlite3.connect(cluster.directory / f"{number}.db")) as db:
-                assert db.execute("SELECT 1 FROM carts WHERE name = ?", [name]).fetchall()
+                assert db.execute("SELECT 1 FROM carts WHERE key = ?", [name]).fetchall()
     cluster.run_nodetool("repair")
 
     cluster.destroy(3)

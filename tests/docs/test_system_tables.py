@@ -22,6 +22,7 @@ from polling import wait_until
 from postgres import run_postgres
 from releases import extract_last_release
 
+from antientropy import SqlSystemTable
 from antientropy.stores.system_table import read_store_id
 from gossiper import Gossiper
 
@@ -49,13 +50,11 @@ def location(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_workers_that_start_together_get_one_id(kind: str, location: str) -> None:
-    example = "sqlite_system_table.py" if kind == "sqlite3" else "sqlalchemy_schema.py"
-    create_table, barrier = runpy.run_path(str(EXAMPLES / example))["SystemTable"], threading.Barrier(8)
+    connect, barrier = runpy.run_path(str(EXAMPLES / "sqlalchemy_schema.py"))["connect"], threading.Barrier(8)
 
     def start(_: int) -> str:
         database: Any = location if kind == "sqlite3" else sa.create_engine(location, poolclass=sa.NullPool)
-        barrier.wait(WAIT_SECONDS)
-        table = create_table(database)
+        table = SqlSystemTable(lambda: (sqlite3.connect if kind == "sqlite3" else connect)(database))
         barrier.wait(WAIT_SECONDS)
         return read_store_id(table, "shop")
 
