@@ -71,7 +71,7 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def read_store_name(example: Path, location: str, directory: Path) -> str:
     """Run an example on the database at ``location``, and return the name of its store."""
     stdin = "import os, runpy, sys; sys.stdin = open(os.pipe()[0]); sys.argv.pop(0)"  # The input must not end.
-    run = f"{stdin}; runpy.run_path(sys.argv[0], run_name='__main__')"
+    run = f"{stdin}; sys.path.insert(0, os.path.dirname(sys.argv[0])); runpy.run_path(sys.argv[0], run_name='__main__')"
     with ExitStack() as stack:
         node = Programs(directory, stack).start(uuid.uuid4().hex, "-c", run, str(example), location)
         wait_until(lambda: bool(re.search(r" at 127.0.0.1:\d+", node.log)), "the example is not running", WAIT_SECONDS)
