@@ -289,6 +289,14 @@ def test_write_that_does_not_return_is_an_outage(store, database, monkeypatch):
 # --- results of plain functions ---
 
 
+def test_scan_of_large_rows_holds_few_of_them_at_a_time(database):
+    value, sizes = bytes(200_000), []
+    database.scan = lambda: ((b"%d" % number, 1, value) for number in range(400))
+    with database.open() as store:
+        store._database.read("scan", lambda batch: sizes.append(len(batch)))
+    assert (sum(sizes), max(sizes[1:]) < 50) == (400, True)
+
+
 def test_result_that_can_be_iterated_both_ways_is_read_in_the_thread_of_its_function(store, database):
     class QuerySet(list):
         def __aiter__(self):
