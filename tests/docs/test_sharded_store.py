@@ -89,7 +89,7 @@ def test_code_of_the_guide_keeps_carts(
     names |= {"sqlite3": sqlite3, "closing": closing, "connect": lambda: sqlite3.connect("carts.db")}
     names["g"] = Gossiper("shop", listen="127.0.0.1:0")
     names["ShardedStore"] = partial(antientropy.ShardedStore, replication_factor=1)
-    store, _, requests = find_example("sharded-store.md", "SqlRowStore(").partition("\n")
+    store, _, requests = find_example("sharded-store.md", "SqlRowStore(lambda").partition("\n")
     exec(find_example("sharded-store.md", "CREATE TABLE") if has_functions else store, names)
     exec(requests, names)
     assert_output_matches(requests.partition("]))  # ")[2].partition("\n")[0], capsys.readouterr().out, exact=True)

@@ -45,11 +45,12 @@ async def bad_row(world: StoreWorld, machine: StoreMachine, rng: Random, _second
     healthy_since, was_failing = world.healthy_since if node.roster.created_at else None, _list_failing(world)
     try:
         await process.run(node.write(changes))
-        return  # A concurrent write has replaced it before any table saw it.
     except KilledError:
         return
     except RequestError as error:
         reason = error.reason
+    else:
+        return  # A concurrent write has replaced it before any table saw it.
     world.counts[f"bad rows that failed with {reason}"] += 1
     await world.hold_fault(_REPORT_SECONDS)
     if healthy_since is not None and healthy_since == world.healthy_since:
