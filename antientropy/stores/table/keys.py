@@ -6,9 +6,8 @@ ignores a difference therefore takes only keys without it, unless the cluster al
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from itertools import filterfalse
 from typing import Final
-from unicodedata import combining, normalize
+from unicodedata import normalize
 
 from antientropy.core.fields import decode_field, encode_field
 from antientropy.core.row_index import get_key
@@ -23,18 +22,17 @@ TYPE_ADVICE: Final = "declare it as TEXT in SQLite and PostgreSQL, or with COLLA
 #: The differences that a collation or a trigger may ignore, each with a function that removes it from a key.
 _FOLDS: Final[Mapping[str, Callable[[str], str]]] = {
     "case": lambda name: name.encode().lower().decode(),  # SQLite ignores it only in ASCII.
-    "case outside ASCII": lambda name: "".join(each if each.isascii() else each.lower() for each in name),
-    "accents": lambda name: normalize("NFC", "".join(filterfalse(combining, normalize("NFD", name)))),
+    "case outside ASCII": lambda name: name if name.isascii() else re.sub("[^\0-\x7f]+", lambda m: m[0].lower(), name),
+    "accents": lambda name: normalize("NFC", re.sub("[\u0300-\u036f]", "", normalize("NFD", name))),
     "trailing blanks": lambda name: name.rstrip(" "),
     "leading blanks": lambda name: name.lstrip(" "),
 }
 _MAY_FOLD: Final = re.compile(rb"\xffs(?: |.*(?:[A-Z\x80-\xff]| \Z))", re.DOTALL)
 
 
-def _find_foldable(keys: Iterable[bytes], difference: str) -> str | None:
-    """Return the first of the encoded ``keys`` that has ``difference``, as text."""
-    names = map(decode_field, filter(_MAY_FOLD.match, keys))
-    return next((name for name in names if isinstance(name, str) and _FOLDS[difference](name) != name), None)
+def _list_names(keys: Iterable[bytes]) -> Iterator[str]:
+    """Yield those of the encoded ``keys`` that are text, and may have one of the differences."""
+    return (name for name in map(decode_field, filter(_MAY_FOLD.match, keys)) if isinstance(name, str))
 
 
 class KeyColumn:
@@ -48,9 +46,8 @@ class KeyColumn:
 
     def list_variants(self, keys: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the other keys under which the table may store ``keys``, by shortening or folding them."""
+        folds = [fold for difference, fold in _FOLDS.items() if difference not in self._is_rejected]
         for key in keys:
-            if len(key) <= self._characters_max and not _MAY_FOLD.match(key):
-                continue
             if isinstance(name := decode_field(key), int):
                 continue
             if len(name) > self._characters_max or len(key) > self._bytes_max:
@@ -58,25 +55,27 @@ class KeyColumn:
                 first = self._characters_max if name.isascii() else self._characters_max // 4
                 yield from (encode_field(name[:end]) for end in range(max(1, first), len(name)))
             if isinstance(name, str):
-                spellings = {name}
-                for difference in _FOLDS.keys() - self._is_rejected.keys():
-                    spellings |= {*map(_FOLDS[difference], spellings)}
-                yield from map(encode_field, sorted(spellings - {name}))
+                spellings = [name]
+                for fold in folds:
+                    if fold(name) != name:
+                        spellings += [*map(fold, spellings)]
+                yield from map(encode_field, spellings[1:])
 
     def check_spellings(self, keys: Collection[bytes], *, is_copy: bool, is_saved: bool) -> None:
         """Raise ``RowRejectedError`` for a new key whose spelling is ignored, which only a saved key can show."""
-        if not (keys := [*filter(_MAY_FOLD.match, keys)]):
+        if not (names := [*_list_names(keys)]):
             return
         for difference, fold in _FOLDS.items():
             is_known = difference in self._is_rejected
-            if not self._is_rejected.get(difference, is_saved) or not (name := _find_foldable(keys, difference)):
+            unfolded = (name for name in names if fold(name) != name)
+            if not self._is_rejected.get(difference, is_saved) or not (name := next(unfolded, "")):
                 continue
             if not is_known and encode_field(name) not in self._table.database.get([encode_field(fold(name))]):
                 self._is_rejected[difference] = False
                 continue
             problem = f"the key's column ignores {difference}, so {name!r:.200} could share a row with another key"
-            stored_keys = map(get_key, self._table.index.iter_range(TokenRange.full()))
-            if self._is_sharded and not is_copy and (is_known or not _find_foldable(stored_keys, difference)):
+            stored = _list_names(map(get_key, self._table.index.iter_range(TokenRange.full())))
+            if self._is_sharded and not is_copy and (is_known or all(fold(each) == each for each in stored)):
                 self._is_rejected[difference] = True
                 raise RowRejectedError(f"{problem}; {TYPE_ADVICE}")
             self._is_rejected[difference] = False
