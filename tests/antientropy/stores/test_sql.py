@@ -499,6 +499,18 @@ def test_open_store_blocks_neither_a_forked_process_nor_the_exit(tmp_path: Path)
 
 
 @pytest.mark.slow
+def test_text_in_another_encoding_is_an_ordinary_foreign_change(tmp_path: Path) -> None:
+    with SqlRowStore(lambda: sqlite3.connect(tmp_path / "a.db"), "carts") as store:
+        store.put(encode_field("ada"), encode_field("tea"), version_min=1)
+        with closing(sqlite3.connect(tmp_path / "a.db")) as db, db:
+            db.execute("UPDATE carts SET value = CAST(x'636166e9' AS TEXT)")
+            db.execute("INSERT INTO carts VALUES (CAST(x'fc' AS TEXT), 1, 'x')")
+        with pytest.raises(StoreError, match="changed the rows of 'ada'"):
+            store.check_rows(lambda _: None)
+        row = store.put(encode_field("ada"), encode_field("tea"), version_min=1)
+        assert store.get(row.key) == row
+
+
 def test_no_driver_is_imported() -> None:
     code = "import sys; from antientropy import SqlRowStore; assert not {'sqlite3', 'psycopg'} & sys.modules.keys()"
     subprocess.run([sys.executable, "-c", code], timeout=WAIT_SECONDS, check=True)
