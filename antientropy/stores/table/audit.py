@@ -19,16 +19,17 @@ from antientropy.core.row_index import (
 )
 from antientropy.core.rows import Row, RowBatch, RowDigests
 from antientropy.core.tokens import TokenRange
-from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError
+from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import DIGESTS_PER_CHUNK_MAX, ROWS_PER_SLICE
 from antientropy.stores.database import Database
+from antientropy.stores.table.blame import REFUSED_ROWS_MAX
 from antientropy.stores.table.state import Table, to_header
 from antientropy.stores.table.writes import Writer
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
 
-#: The size up to which a table may have only outdated rows. A larger one is more likely another store's.
+#: If a table has more rows than this at a start, and all of them are outdated, it is more likely another store's.
 _OUTDATED_ROWS_MAX: Final = 16
 
 
@@ -99,7 +100,7 @@ class Audit:
 
         return cast("Result", self._run_write(run))
 
-    def compare(self, count_rows: Callable[[int], object] = int) -> tuple[dict[bytes, int | None], int]:
+    def compare(self, count_rows: Callable[[int], object]) -> tuple[dict[bytes, int | None], int]:
         """Return the scanned version or None for each key that differs from the index, and the number of rows."""
         index, differences, seen = self.table.index, dict[bytes, int | None](), [np.empty(0, np.uint64)]
         expected = _list_fingerprints(index)
@@ -126,24 +127,31 @@ class Audit:
         pages = batched(keys, ROWS_PER_SLICE, strict=False)
         return [key for page in pages for key in self._run_locked(partial(self.table.review, page))]
 
-    def inspect(self, version_min: int) -> tuple[list[bytes], list[bytes]]:
-        """Compare the table with the index, and refuse it if most of its rows are foreign.
+    def inspect(self, version_min: int) -> list[bytes]:
+        """Make the keys that differ from the index suspect, unless most rows of the table are foreign.
 
         A row is not foreign if it has the indexed version, whatever its value, or a lower one from ``version_min`` on.
 
         Returns:
-            The keys that differ in both ``scan`` and ``get``, and those that differ only in ``scan``.
+            The keys that differ in ``scan``, but not in ``get``.
 
         Raises:
+            StoreError: The scan has failed.
             StoreCorruptError: The table is mostly foreign. It takes no write until a later call finds otherwise.
         """
-        table, (differences, row_count) = self.table, self.compare()
+        table = self.table
+        table.database.needs_audit = False
+        try:
+            differences, row_count = self.compare(lambda _: None)
+        except StoreError:
+            table.database.needs_audit = True
+            raise
         rejected_versions, outdated, foreign = set(table.rejected_versions.copy()), list[bytes](), list[bytes]()
         for key, version in differences.items():
             indexed = to_header(record).version if (record := table.index.find(key)) else -1
             if version is not None and version != indexed and version not in rejected_versions:
                 (outdated if version_min <= version < indexed else foreign).append(key)
-        if len(outdated) + len(foreign) == row_count > _OUTDATED_ROWS_MAX:
+        if not table.is_verified and len(outdated) + len(foreign) == row_count > _OUTDATED_ROWS_MAX:
             foreign += outdated
         if 2 * len(foreign) > row_count:
             table.refusal = (
@@ -152,8 +160,9 @@ class Audit:
                 "table, or else remove those rows"
             )
             raise StoreCorruptError(table.refusal)
-        table.refusal, wrong = "", self.review(differences)
-        return wrong, [*(differences.keys() - wrong)]
+        table.refusal = ""
+        table.suspects.update(differences)  # These need no further scan.
+        return sorted(differences.keys() - self.review(differences))
 
     def adopt(self, records: list[bytes], *, is_complete: bool) -> int | None:
         """Make ``records`` the index, and return its commit's number, if they are complete or match the checksum."""
@@ -175,9 +184,12 @@ class Audit:
 
         def save() -> list[bytes]:
             rows = {key: find_row(key, record) for key in table.review(keys) if (record := table.index.find(key))}
-            self._write(
-                table.database.save, [*filter(None, rows.values())], "restored the missing or changed rows of %s"
-            )
+            saved = [*filter(None, rows.values())]
+            refused = self._write(table.database.save, saved, "restored the missing or changed rows of %s")
+            if len(refused) < len(saved):
+                self._blame.record_saved(min(row.key for row in saved if row.key not in refused))
+            elif refused:
+                self._blame.record_refused_copies(refused, f"the table does not keep the rows of {name_keys(refused)}")
             return [key for key, row in rows.items() if row is None]
 
         return self._run_locked(save)
@@ -192,18 +204,22 @@ class Audit:
         for page in batched(keys, ROWS_PER_SLICE, strict=False):
             self._run_locked(partial(drop, page))
 
-    def _write(self, write: Callable[[Sequence[Row]], None], rows: list[Row], message: str) -> None:
-        """Pass ``rows`` to ``save`` or ``drop``, and log those that the table has taken. The others stay suspect."""
+    def _write(self, write: Callable[[Sequence[Row]], None], rows: list[Row], message: str) -> list[bytes]:
+        """Pass ``rows`` to ``save`` or ``drop``, log those that the table has taken, and return the other keys."""
         if not rows or self.table.refusal:
-            return
+            return []
         self.table.database.prepare_write()
         try:
             self._blame.attempt(write, rows)
         except RowRejectedError:
-            if len(rows) > 1:
-                self._write(write, rows[::2], message)
-                self._write(write, rows[1::2], message)
-            return
+            refused_count = 0
+            for row in rows:  # The limit keeps the write lock short. The next attempt has another order.
+                try:
+                    write([row])
+                except StoreError:
+                    if (refused_count := refused_count + 1) == REFUSED_ROWS_MAX:
+                        break
         wrong = self.table.review([row.key for row in rows])
         if done := [row.key for row in rows if row.key not in wrong]:
             logger.warning(message, name_keys(done))
+        return [*wrong]

@@ -5,9 +5,9 @@ of failures cannot either, because one client with bad rows would then make ever
 """
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 from antientropy.core.hashing import token_of
@@ -17,7 +17,7 @@ from antientropy.errors import RowRejectedError, StoreError
 from antientropy.stores.table.state import Table, is_found
 
 #: The number of rows that a table must refuse before it counts as failing. A new constraint may forbid some.
-_REFUSED_ROWS_MAX: Final = 3
+REFUSED_ROWS_MAX: Final = 3
 #: A call for one row that fails later than this has run into a timeout, and not into a constraint.
 _REFUSAL_SECONDS_MAX: Final = 0.5
 
@@ -27,7 +27,7 @@ class Blame:
 
     def __init__(self, table: Table) -> None:
         self._table = table
-        self._last_saved_key, self._probe_count = b"", 0
+        self._last_saved_key, self._probe_key, self._choice_count = b"", b"", 0
         self._probe_error = self._copy_error = ""
         self._refused_copies: set[bytes] = set()
 
@@ -51,7 +51,7 @@ class Blame:
         except StoreError as error:
             raise RowRejectedError(str(error)) from error.__cause__
 
-    def probe(self, try_one_row: Callable[[], object] = int) -> None:
+    def probe(self, try_one_row: Callable[[], object] = lambda: None) -> None:
         """Raise ``StoreError`` unless the database can grow, and the table takes one of its own rows again."""
         try:
             self._table.database.prepare_write()
@@ -69,14 +69,24 @@ class Blame:
         self._probe_error = ""
 
     def _save_own_row(self) -> bool:
-        """Return True after saving an indexed row again, or False if the table seems to have none."""
+        """Return True after saving an indexed row again, or False if the table seems to have none.
+
+        A new trigger could change that row. Each member therefore keeps to one row of its own choice, and to its copy.
+
+        Raises:
+            StoreError: The table has refused several rows, or one during an outage.
+        """
         table, errors = self._table, list[StoreError]()
-        # During an outage, each probe tries only one row, but another one each time.
-        keys = [self._choose_key() for _ in range(1 if self._probe_error else _REFUSED_ROWS_MAX - 1)]
-        for key in dict.fromkeys(keys if self._probe_error else [self._last_saved_key, *keys]):
+        # The last row that was saved has passed any new constraint, which may forbid most of the old rows.
+        candidates = dict.fromkeys([self._probe_key, *self.choose_keys(), self._last_saved_key])
+        keys, self._probe_key = [*filter(table.index.find, candidates)], b""
+        for key in keys[:1] if self._probe_error else keys:
             try:
-                if (record := table.index.find(key)) and is_found(found := table.database.get([key]), key, record):
+                found = {key: table.rescued[key]} if key in table.rescued else table.database.get([key])
+                if is_found(found, key, table.index.find(key)):
                     table.database.save([found[key][0]])
+                    table.rescued[key], self._probe_key = found[key], key
+                    table.review([key])
                     return True
             except StoreError as error:
                 errors.append(error)
@@ -84,16 +94,18 @@ class Blame:
             raise errors[0]
         return False
 
-    def _choose_key(self) -> bytes:
-        self._probe_count += 1
-        ranges = TokenRange(token_of(b"%d" % self._probe_count), TOKEN_MAX), TokenRange.full()
-        return get_key(next(chain.from_iterable(map(self._table.index.iter_range, ranges)), b""))
+    def choose_keys(self) -> list[bytes]:
+        """Return a few indexed keys, which vary between calls and between databases."""
+        self._choice_count += 1
+        token = token_of(f"{self._table.database.store_id} {self._choice_count}".encode())
+        ranges = TokenRange(token, TOKEN_MAX), TokenRange(0, token)
+        return [*map(get_key, islice(chain.from_iterable(map(self._table.index.iter_range, ranges)), REFUSED_ROWS_MAX))]
 
-    def record_refused_copy(self, key: bytes, error: StoreError) -> None:
-        """Record that a table which no probe can test has refused a row that another replica has stored."""
+    def record_refused_copies(self, keys: Iterable[bytes], problem: str) -> None:
+        """Record that a table which no probe can test has refused rows that other replicas have stored."""
         if not self._copy_error:
-            self._refused_copies.add(key)
-            self._copy_error = str(error) if len(self._refused_copies) >= _REFUSED_ROWS_MAX else ""
+            self._refused_copies.update(keys)
+            self._copy_error = problem if len(self._refused_copies) >= REFUSED_ROWS_MAX else ""
 
     def record_saved(self, key: bytes) -> None:
         """Record that the table has taken the row of ``key``."""

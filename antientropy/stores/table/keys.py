@@ -1,7 +1,7 @@
 """Learns from real writes which keys the key column keeps apart. A trigger would publish a row that was only a test.
 
 Two spellings of a key have different owners, so no member can tell that both have been written. A sharded table that
-ignores a difference therefore takes only keys without it, unless the cluster already has others.
+ignores a difference therefore takes only keys without it, unless it has others or receives copies of them.
 """
 
 import re

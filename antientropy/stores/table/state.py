@@ -81,8 +81,8 @@ class Table:
     def suspect(self, keys: Collection[bytes]) -> None:
         """Record that the table may differ from the index at ``keys``."""
         if not self.suspects.issuperset(keys):
-            self.suspects.update(keys)
             self.database.needs_audit = True
+            self.suspects.update(keys)
 
     def clear(self, keys: Iterable[bytes]) -> None:
         """Record that the table matches the index at ``keys``."""

@@ -120,20 +120,25 @@ class Writer:
 
     def _verify(self, transaction: Transaction) -> None:
         """Raise ``RowRejectedError`` unless the table has exactly the rows that were saved."""
-        found = self._read(transaction.changes)
+        found = self._read(keys := [*transaction.changes, *transaction.before])
+        for key in transaction.before.keys() - transaction.changes.keys():
+            if found.get(key) != transaction.before[key]:
+                raise RowRejectedError(f"the key's column takes a key for {decode_field(key)!r:.200}; {TYPE_ADVICE}")
         for key, (_, new) in transaction.changes.items():
             if new and not is_found(found, key, new):
-                raise RowRejectedError(explain_mismatch(new, found, transaction.changes))
+                raise RowRejectedError(explain_mismatch(new, found, keys))
             if not new and key in found:
                 raise StoreError("drop() does not commit, or get() lags")
         self._keys.check_spellings(transaction.rows, is_copy=transaction.is_copy, is_saved=True)
 
     def check_rejection(self, transaction: Transaction, error: RowRejectedError) -> None:
         """Raise ``StoreError`` if the rows of a write that has been undone are not the cause of ``error``."""
+        with suppress(StoreError):  # The old rows are changed or gone if the table has been altered or recreated.
+            self.table.review(self.blame.choose_keys())
         # A probe cannot test an empty table, or notice a ``save`` that does nothing or sets another version.
         is_untested = not self.table.index.row_count or transaction.has_left_no_trace
         if transaction.is_copy and is_untested and len(transaction.rows) == 1:
-            self.blame.record_refused_copy(min(transaction.rows), error)
+            self.blame.record_refused_copies(transaction.rows, str(error))
         if not transaction.rows or (self.blame.outage and not transaction.is_copy):
             raise StoreError(str(error)) from error.__cause__
 
@@ -168,6 +173,7 @@ class Writer:
     def _undo(self, transaction: Transaction, found: Found | None) -> None:
         """Give each key that the write may have touched its old row. ``found`` is None if the keys cannot be read."""
         table, before, rows = self.table, transaction.before, transaction.rows
+        # Each touched key maps to a row whose key and version a ``drop`` would find.
         touched = dict(rows) if transaction.has_returned or found is None else {}
         found, versions = dict(found or {}), {row.version for row in rows.values()}
         with suppress(RowRejectedError):

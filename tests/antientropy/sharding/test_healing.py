@@ -120,7 +120,7 @@ def test_table_whose_own_rows_have_all_changed_is_restored(change, is_running):
     async def _(cluster):
         first, _, last = shops = await start_filled(cluster, 3)
         older_rows = dict(last.database.rows)
-        await first.carts.write({key: value for key, value in CARTS.items() if key != "cart9"})
+        await first.carts.write({key: value for key, value in CARTS.items() if is_running or key != "cart9"})
         await first.carts.put("cart0", CARTS["cart0"])
         await asyncio.sleep(1)
         changed_rows = {key: (key, version, "edited") for key, version, _ in last.database.rows.values()}
@@ -217,6 +217,25 @@ def test_row_that_a_peer_has_missed_survives_a_start_until_a_newer_peer_is_back(
         assert last.database.rows == rows
         await restart(cluster, first)
         await wait_whole(cluster, shops, CARTS | {"cart7": "only on two members"}, seconds=90)
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+def test_damaged_member_that_starts_before_all_others_waits_and_changes_nothing(is_emptied):
+    @in_cluster
+    async def _(cluster):
+        first, *others = shops = await start_filled(cluster)
+        values = CARTS | {f"new{number}": "in the last commit" for number in range(30)}
+        await first.carts.write({key: value for key, value in values.items() if key not in CARTS})
+        for shop in shops:
+            await cluster.stop(shop.member)
+        first.database.rows.clear() if is_emptied else first.database.edit("cart1")
+        rows = dict(first.database.rows)
+        assert "start the other members" in await restart(cluster, first)
+        await asyncio.sleep(60)
+        assert (first.database.rows, "start the other members" in first.reason) == (rows, True)
+        for shop in others:
+            await cluster.restart(shop.member, wait=False)
+        await wait_whole(cluster, shops, values, seconds=90)
 
 
 def test_checksum_lets_one_peer_restore_two_damaged_members():
@@ -377,6 +396,37 @@ def test_member_whose_table_fails_is_not_ready_and_recovers_by_itself(trouble):
             assert "failing" in last.reason
         delattr(last.database, "get" if trouble == "read" else "save")
         await wait_whole(cluster, shops)
+
+
+@pytest.mark.parametrize("change", ["recreated with a required column", "has another type of values"])
+def test_member_that_cannot_restore_its_table_is_not_ready(change):
+    @in_cluster
+    async def _(cluster):
+        first, _, last = shops = await start_filled(cluster)
+        database = last.database
+        if change == "has another type of values":
+            database.save = lambda rows: DictDatabase.save(database, [(key, version, 0.5) for key, version, _ in rows])
+            database.save([*database.rows.values()])
+        else:
+            database.rows, database.save = {}, fail
+        await first.carts.put("new", "cart")
+        await cluster.wait_until(lambda: "failing" in last.reason, timeout_seconds=15)
+        del database.save
+        await wait_whole(cluster, shops, CARTS | {"new": "cart"}, seconds=90)
+
+
+def test_row_that_the_table_refuses_to_restore_keeps_no_other_row_out():
+    @in_cluster
+    async def _(cluster):
+        *_, last = await start_filled(cluster)
+        last.database.rows = {}
+        last.database.save = lambda rows: (
+            fail() if "cart1" in next(zip(*rows, strict=True)) else DictDatabase.save(last.database, rows)
+        )
+        await last.carts.get("cart1")
+        await cluster.wait_until(lambda: len(last.database.rows) == len(CARTS) - 1, timeout_seconds=5)
+        await asyncio.sleep(30)
+        assert not last.reason
 
 
 def test_reason_is_storage_if_no_table_takes_rows():

@@ -233,6 +233,34 @@ def test_new_constraint_that_forbids_the_last_saved_row_is_no_outage(store, data
     assert not store.outage
 
 
+def test_probes_that_a_new_trigger_changes_damage_one_row_and_keep_it_readable(store, database):
+    convert(database, lambda key, version, value: (key, version, value.upper()))
+    refuse(database, lambda row: row[2] == "bad")
+    for number in range(20):
+        with pytest.raises(RowRejectedError):
+            store.write(to_rows({f"new{number}": "bad"}))
+    assert read_values(store) == KEPT
+    assert sorted(database.read().values()) == ["KEPT", "kept", "kept", "kept"]
+
+
+def test_key_that_displaces_another_through_a_second_index_is_undone(store, database):
+    def replace(rows):
+        for row in rows:
+            database.rows = {key: each for key, each in database.rows.items() if key.lower() != row[0].lower()}
+            database.rows[row[0]] = row
+
+    database.save = replace
+    with pytest.raises(RowRejectedError):
+        store.write(to_rows({"Ada": "bad"}))
+    assert_has(store, database, KEPT)
+
+
+def test_view_of_a_dict_may_change_during_a_scan(store, database):
+    store.write(to_rows(dict.fromkeys(range(1_000), "good")))
+    database.scan = database.rows.values
+    store.check_rows(lambda _: store.write(to_rows({len(database.rows): "good"})))
+
+
 def test_empty_table_is_blamed_for_a_timeout_but_not_for_a_quick_refusal(database, monkeypatch):
     database.save = fail
     with database.open() as store:
@@ -273,13 +301,15 @@ def test_values_that_only_this_replica_converts_are_no_outage(store, database):
     assert not store.outage
 
 
-def test_write_that_does_not_return_is_an_outage(store, database, monkeypatch):
-    monkeypatch.setattr(application, "_WRITE_SECONDS_MAX", 0.01)
-    released, save = threading.Event(), database.save
-    database.save = lambda rows: released.wait(60) and save(rows)
-    (thread := threading.Thread(target=store.write, args=[to_rows({"new": "good"})])).start()
+@pytest.mark.parametrize("name", ["save", "get"])
+def test_call_that_does_not_return_is_an_outage(store, database, name, monkeypatch):
+    monkeypatch.setattr(application, "_WAIT_SECONDS_MAX", 0.01)
+    released, function = threading.Event(), getattr(database, name)
+    setattr(database, name, lambda items: released.wait(60) and function(items))
+    call, argument = (store.write, to_rows({"new": "good"})) if name == "save" else (store.get, encode_field("ada"))
+    (thread := threading.Thread(target=call, args=[argument])).start()
     try:
-        wait_until(lambda: store.is_hanging and store.outage, "the store does not report the write", 30)
+        wait_until(lambda: store.is_hanging and store.outage, "the store does not report the call", 30)
     finally:
         released.set()
         thread.join()

@@ -13,6 +13,7 @@ not_restored
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from random import Random
@@ -92,8 +93,13 @@ async def _damage(world: StoreWorld, machine: StoreMachine) -> AsyncIterator[boo
             await world.hold_fault(0.5)
 
 
+async def _revive_later(world: StoreWorld, machine: StoreMachine) -> None:
+    await asyncio.sleep(machine.rng.uniform(1.0, 12.0))
+    await world.revive(machine)
+
+
 async def outside_edit(world: StoreWorld, machine: StoreMachine, rng: Random, _seconds: float) -> None:
-    """Change, delete or insert rows behind the back of the node, which is often restarted."""
+    """Change, delete or insert rows behind the back of the node, which often restarts before its peers."""
     while not machine.disk.rows:
         await world.hold_fault(0.2)
     async with _damage(world, machine) as may_damage:
@@ -109,8 +115,9 @@ async def outside_edit(world: StoreWorld, machine: StoreMachine, rng: Random, _s
         world.oracle.record_fault(disk, "outside edits")
         if rng.random() < 0.5 and machine.running:
             world.counts["restarts with a changed table"] += 1
-            await machine.crash()
-            await world.revive(machine)
+            others = [each for each in world.members if each is not machine and rng.random() < 0.5]
+            await asyncio.gather(*(each.crash() for each in (machine, *others)))
+            await asyncio.gather(world.revive(machine), *(_revive_later(world, each) for each in others))
 
 
 async def lost_commits(world: StoreWorld, machine: StoreMachine, rng: Random, _seconds: float) -> None:
