@@ -499,6 +499,15 @@ def test_open_store_blocks_neither_a_forked_process_nor_the_exit(tmp_path: Path)
 
 
 @pytest.mark.slow
+@on_postgres
+def test_column_that_is_added_meanwhile_stops_no_running_store(database: Database) -> None:
+    with database.open() as store:
+        store.put(b"ada", b"tea", version_min=1)
+        database.execute("ALTER TABLE carts ADD note TEXT", TERMINATE)
+        row = store.put(b"ada", b"coffee", version_min=1)
+        assert store.get(b"ada") == row
+
+
 def test_text_in_another_encoding_is_an_ordinary_foreign_change(tmp_path: Path) -> None:
     with SqlRowStore(lambda: sqlite3.connect(tmp_path / "a.db"), "carts") as store:
         store.put(encode_field("ada"), encode_field("tea"), version_min=1)
