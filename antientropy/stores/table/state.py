@@ -57,7 +57,7 @@ def explain_mismatch(record: bytes, found: Found, keys: Iterable[bytes]) -> str:
             f"get() lacks the last row of {name}: it lags, save() does not commit, a column has changed the key or the "
             "version, or another program removed the row"
         )
-    return f"the row of {name} is not the one that was saved: its columns change the type, or another program wrote it"
+    return f"the row of {name} is not the one that was saved: a column's type or another program has changed it"
 
 
 class Table:
