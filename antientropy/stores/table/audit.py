@@ -9,14 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core.fields import decode_field
-from antientropy.core.row_index import (
-    RowIndex,
-    build_records,
-    get_digest,
-    get_key,
-    is_tombstone,
-    to_digests,
-)
+from antientropy.core.row_index import RowIndex, build_records, get_digest, get_key, is_tombstone, to_digests
 from antientropy.core.rows import Row, RowBatch, RowDigests
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError, StoreError
@@ -70,7 +63,7 @@ def load_table(database: Database, accept_changes: str) -> tuple[Table, int]:
         raise StoreCorruptError(f"scan() has returned {invalid_row}")
     elif is_accepted:
         database.accept_changes(accept_changes, count, checksum)
-    return Table(database, index, checksum, is_verified=count is not None), count or 0
+    return Table(database, index, checksum, is_verified=count is not None), commit.number if count is None else count
 
 
 def _list_fingerprints(index: RowIndex) -> NDArray[np.uint64]:
@@ -115,9 +108,8 @@ class Audit:
 
         self.table.database.read("scan", add)
         if (is_missing := ~np.isin(expected, np.concatenate(seen))).any():
-            differences = (
-                dict.fromkeys(map(get_key, compress(index.iter_range(TokenRange.full()), is_missing))) | differences
-            )
+            missing_keys = map(get_key, compress(index.iter_range(TokenRange.full()), is_missing))
+            differences = dict.fromkeys(missing_keys) | differences
         current = self._run_locked(lambda: self.table.index)  # The scan may have seen the writes since its start.
         unwritten = {key: version for key, version in differences.items() if index.find(key) == current.find(key)}
         return unwritten, sum(map(len, seen))
@@ -157,20 +149,26 @@ class Audit:
             table.refusal = (
                 f"{len(foreign):,} of the {row_count:,} rows that scan() returns were not saved by this store, such as "
                 f"{name_keys(foreign[:3])}, so the table is left as it is; check that the functions name the right "
-                "table, or else remove those rows"
+                "table. If you have migrated all tables, restart with accept_changes. Otherwise remove those rows"
             )
             raise StoreCorruptError(table.refusal)
         table.refusal = ""
         table.suspects.update(differences)  # These need no further scan.
         return sorted(differences.keys() - self.review(differences))
 
-    def adopt(self, records: list[bytes], *, is_complete: bool) -> int | None:
-        """Make ``records`` the index, and return its commit's number, if they are complete or match the checksum."""
+    def adopt(self, records: list[bytes], *, is_complete: bool) -> bool:
+        """Make ``records`` the index and return True, if they are known to be complete or match the checksum."""
         commit, index = self.table.database.read_commit(), RowIndex.from_records(records)
         fingerprints = _list_fingerprints(index)
-        if (count := commit.number if is_complete else commit.count_complete(fingerprints)) is not None:
+        # A part of the last commit proves nothing, because its other rows may be the changed ones.
+        if is_proven := is_complete or commit.count_complete(fingerprints) == commit.number:
             self.table.finish_write(index, int(np.bitwise_xor.reduce(fingerprints)))
-        return count
+        return is_proven
+
+    def confirm(self, number: int) -> None:
+        """Record the checksum of the adopted index as that of the commit ``number``."""
+        self._run_locked(partial(self.table.database.announce_commit, number, self.table.checksum, []))
+        self.table.is_verified = True
 
     def restore(self, keys: Sequence[bytes], copies: Iterable[Row] = ()) -> list[bytes]:
         """Save the indexed rows of those ``keys`` that differ, and return the keys for which there is no copy."""
@@ -185,7 +183,7 @@ class Audit:
         def save() -> list[bytes]:
             rows = {key: find_row(key, record) for key in table.review(keys) if (record := table.index.find(key))}
             saved = [*filter(None, rows.values())]
-            refused = self._write(table.database.save, saved, "restored the missing or changed rows of %s")
+            refused = self._write(table.database.save, saved, "restored the missing, outdated or changed rows of %s")
             if len(refused) < len(saved):
                 self._blame.record_saved(min(row.key for row in saved if row.key not in refused))
             elif refused:

@@ -238,6 +238,19 @@ def test_damaged_member_that_starts_before_all_others_waits_and_changes_nothing(
         await wait_whole(cluster, shops, values, seconds=90)
 
 
+def test_row_of_the_last_commit_that_has_changed_in_all_tables_stays():
+    @in_cluster
+    async def _(cluster):
+        shops = await start(cluster, [Shop() for _ in range(3)])
+        await shops[0].carts.write(CARTS)
+        for shop in shops:
+            await cluster.stop(shop.member)
+            shop.database.edit("cart1")
+        for shop in shops:
+            assert "accept_changes" in await restart(cluster, shop)
+        assert [shop.database.read() for shop in shops] == [CARTS | {"cart1": "edited"}] * 3
+
+
 def test_checksum_lets_one_peer_restore_two_damaged_members():
     @in_cluster
     async def _(cluster):
