@@ -8,7 +8,15 @@ from dict_database import DictDatabase
 from effort import in_soak
 from replicated_dicts import fail, in_cluster
 
-from antientropy import AsyncShardedStore, RepairMode, RepairOptions, RepairState, ShardedStoreError, StoreError
+from antientropy import (
+    AsyncShardedStore,
+    RepairMode,
+    RepairOptions,
+    RepairState,
+    SchedulerSettings,
+    ShardedStoreError,
+    StoreError,
+)
 from antientropy.sharding.links import ReplicaLink
 from antientropy.sharding.replica import WriteOperation
 
@@ -249,6 +257,22 @@ def test_row_of_the_last_commit_that_has_changed_in_all_tables_stays():
         for shop in shops:
             assert "accept_changes" in await restart(cluster, shop)
         assert [shop.database.read() for shop in shops] == [CARTS | {"cart1": "edited"}] * 3
+
+
+def test_hash_tree_that_a_peer_has_asked_for_during_the_wait_is_built_again():
+    @in_cluster
+    async def _(cluster):
+        first, second, last = shops = await start_filled(cluster, schedule=SchedulerSettings(enabled=False))
+        for shop in shops:
+            await cluster.stop(shop.member)
+        last.database.edit("cart1")
+        await restart(cluster, last)
+        (replica,) = last.carts._guest._node.repair_service.node.store_replicas.values()
+        replica.open()
+        for shop in (first, second):
+            await cluster.restart(shop.member, wait=False)
+        await wait_whole(cluster, shops, seconds=90)
+        assert sum(replica.count_partition_rows()) == len(CARTS)
 
 
 def test_checksum_lets_one_peer_restore_two_damaged_members():
