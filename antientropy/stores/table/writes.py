@@ -150,8 +150,8 @@ class Writer:
         with suppress(RowRejectedError):  # A column may have made a row unreadable.
             found = self._read([*transaction.changes, *transaction.before])
         if found is None or (saved := self._find_saved(transaction, found)) is None:
-            transaction.is_rejected, saved = True, []
-            self._undo(transaction, found)
+            transaction.is_rejected = True
+            saved = self._undo(transaction, found)
         if 0 < len(saved) < len(transaction.changes):  # A start counts only a commit whose changes are all there.
             self._database.announce_commit(number, self._compute_checksum(saved), [])
         self._finish(saved)
@@ -170,8 +170,8 @@ class Writer:
             return None
         return [*saved.values()]
 
-    def _undo(self, transaction: Transaction, found: Found | None) -> None:
-        """Give each key that the write may have touched its old row. ``found`` is None if the keys cannot be read."""
+    def _undo(self, transaction: Transaction, found: Found | None) -> list[Change]:
+        """Give each touched key its old row, and return the changes that stay. ``found`` is None if ``get`` fails."""
         table, before, rows = self.table, transaction.before, transaction.rows
         # Each touched key maps to a row whose key and version a ``drop`` would find.
         touched = dict(rows) if transaction.has_returned or found is None else {}
@@ -186,13 +186,17 @@ class Writer:
         old_rows = [before[key][0] for key in touched if key in before and is_found(before, key, table.index.find(key))]
         table.rescued |= {row.key: before[row.key] for row in old_rows}
         table.rejected_versions.extend(versions)
-        # What the table refuses to undo becomes suspect. Otherwise one row could block all writes for good.
         try:
             self.blame.attempt(self._database.drop, [row for key, row in touched.items() if not table.index.find(key)])
             self.blame.attempt(self._database.save, old_rows)
             self.blame.attempt(table.review, [*touched])
         except RowRejectedError:
+            # One row must not block all writes for good. It counts if it is exact, and is otherwise suspect.
             table.suspect(touched)
+            with suppress(RowRejectedError):
+                left = self._read(transaction.changes)
+                return [change for key, change in transaction.changes.items() if is_found(left, key, change[1])]
+        return []
 
     def _compute_checksum(self, changes: Iterable[Change]) -> int:
         return reduce(xor, map(get_fingerprint, chain.from_iterable(changes)), self.table.checksum)

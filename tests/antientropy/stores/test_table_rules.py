@@ -122,6 +122,15 @@ def test_undo_that_the_table_refuses_blocks_no_other_write_and_keeps_the_old_row
     assert (read_values(store), store.outage) == (KEPT | {"later": "good"}, "")
 
 
+def test_good_row_that_cannot_be_undone_counts_so_that_the_table_opens(store, database):
+    convert(database, lambda key, version, value: (key, version, 0.5 if value == "bad" else value))
+    database.drop = fail
+    with pytest.raises(RowRejectedError):
+        store.write(to_rows({"ada": "bad", "new": "good"}))
+    store.write(to_rows({"ada": "later"}))
+    assert_has(store, database, KEPT | {"ada": "later", "new": "good"})
+
+
 def test_undo_waits_for_a_database_that_fails(store, database):
     def convert_and_disconnect(rows):
         DictDatabase.save(database, [(key, version, 0.5) for key, version, _ in rows])
