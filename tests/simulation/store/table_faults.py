@@ -137,11 +137,11 @@ async def lost_commits(world: StoreWorld, machine: StoreMachine, rng: Random, _s
 
 
 def list_unrestorable_keys(world: StoreWorld, machine: StoreMachine) -> list[bytes]:
-    """Return the damaged keys whose last row only this replica had. That row belongs to a write that has failed."""
+    """Return the keys whose last row no other complete replica has. That row belongs to a write that has failed."""
     disk, others = machine.disk, [each.disk for each in world.members if each is not machine]
     return [
         key
-        for key in sorted(disk.damage.keys() & disk.rows.keys())
+        for key in sorted(disk.rows)
         if not any(
             other.get_state(key) == PartitionState.COMPLETE and other.get_version(key) >= disk.rows[key].version
             for other in others
