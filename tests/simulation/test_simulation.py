@@ -42,7 +42,7 @@ GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203
 #: The last seed once made a coordinator finish its decommission during a request.
 STORE_SEEDS = (*range(8), 28, 8910036)
 #: These run until each fault of a database has occurred. The later ones stand in if a change alters the first runs.
-DATABASE_SEEDS = (1, 2, 25, 27, 37, 14, 12, 0, 8, 11, *range(40, 60))
+DATABASE_SEEDS = (1, 2, 25, 27, 37, 12, 8, 41, 40, 51, 14, 0, 11, *range(42, 51))
 #: The first of these seeds recycles members, and the others inject faults.
 #: In 881045, the only seed is replaced while another node knows no peer.
 LEADER_SEEDS = (0, 18, 129, 925, 881045)
