@@ -18,12 +18,17 @@ import antientropy
 from antientropy import ApplicationRowStore, ShardedStore
 from gossiper import Gossiper
 
-#: Each release uses the system table of its own examples.
-SYSTEM_TABLE_EXAMPLE = Path(antientropy.__file__).parents[1] / "examples" / "sqlite_system_table.py"
+
+def open_system_table(path: Path) -> Any:
+    """Return the system table that the guides of the running release recommend."""
+    if hasattr(antientropy, "SqlSystemTable"):
+        return antientropy.SqlSystemTable(lambda: sqlite3.connect(path, timeout=30))
+    example = Path(antientropy.__file__).parents[1] / "examples" / "sqlite_system_table.py"
+    return runpy.run_path(str(example))["SystemTable"](path)
 
 
 class Shard:
-    """A member whose rows and system table are in one file, as in ``examples/sharded_store.py``."""
+    """A member whose rows and system table are in one file."""
 
     def __init__(self, directory: Path, endpoint: str, seeds: list[str]) -> None:
         self._path = directory / "rows.db"
@@ -34,7 +39,7 @@ class Shard:
             get=lambda keys: self._query(f"SELECT * FROM rows WHERE key IN ({','.join('?' * len(keys))})", keys),
             save=lambda rows: self._execute("REPLACE INTO rows VALUES (?, ?, ?)", rows),
             drop=lambda rows: self._execute("DELETE FROM rows WHERE key = ?", [row[:1] for row in rows]),
-            system_table=runpy.run_path(str(SYSTEM_TABLE_EXAMPLE))["SystemTable"](self._path),
+            system_table=open_system_table(self._path),
         )
         self.member = Gossiper("upgrade", listen=endpoint, seeds=tuple(seeds), data_dir=directory / "data")
         self._store = ShardedStore(self.member, "kv", rows)
