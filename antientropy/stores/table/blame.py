@@ -80,7 +80,9 @@ class Blame:
         # The last row that was saved has passed any new constraint, which may forbid most of the old rows.
         candidates = dict.fromkeys([self._probe_key, *self.choose_keys(), self._last_saved_key])
         keys, self._probe_key = [*filter(table.index.find, candidates)], b""
-        for key in keys[:1] if self._probe_error else keys:
+        if self._probe_error:  # During an outage, each row may wait for a timeout.
+            del keys[1:]
+        for key in keys:
             try:
                 found = {key: table.rescued[key]} if key in table.rescued else table.database.get([key])
                 if is_found(found, key, table.index.find(key)):
