@@ -63,7 +63,10 @@ def load_table(database: Database, accept_changes: str) -> tuple[Table, int]:
         raise StoreCorruptError(f"scan() has returned {invalid_row}")
     elif is_accepted:
         database.accept_changes(accept_changes, count, checksum)
-    return Table(database, index, checksum, is_verified=count is not None), commit.number if count is None else count
+    table = Table(database, index, checksum, is_verified=count is not None)
+    if len(scanned):
+        table.last_saved_key = get_key(scanned[columns.versions.argmax()])
+    return table, commit.number if count is None else count
 
 
 def _list_fingerprints(index: RowIndex) -> NDArray[np.uint64]:
@@ -143,7 +146,7 @@ class Audit:
             indexed = to_header(record).version if (record := table.index.find(key)) else -1
             if version is not None and version != indexed and version not in rejected_versions:
                 (outdated if version_min <= version < indexed else foreign).append(key)
-        if not table.is_verified and len(outdated) + len(foreign) == row_count > _OUTDATED_ROWS_MAX:
+        if not table.is_recognized and len(outdated) + len(foreign) == row_count > _OUTDATED_ROWS_MAX:
             foreign += outdated
         if 2 * len(foreign) > row_count:
             table.refusal = (
@@ -168,7 +171,7 @@ class Audit:
     def confirm(self, number: int) -> None:
         """Record the checksum of the adopted index as that of the commit ``number``."""
         self._run_locked(partial(self.table.database.announce_commit, number, self.table.checksum, []))
-        self.table.is_verified = True
+        self.table.is_verified = self.table.is_recognized = True
 
     def restore(self, keys: Sequence[bytes], copies: Iterable[Row] = ()) -> list[bytes]:
         """Save the indexed rows of those ``keys`` that differ, and return the keys for which there is no copy."""
@@ -184,9 +187,9 @@ class Audit:
             rows = {key: find_row(key, record) for key in table.review(keys) if (record := table.index.find(key))}
             saved = [*filter(None, rows.values())]
             refused = self._write(table.database.save, saved, "restored the missing, outdated or changed rows of %s")
-            if len(refused) < len(saved):
-                self._blame.record_saved(min(row.key for row in saved if row.key not in refused))
-            elif refused:
+            if not table.suspects.issuperset(keys):
+                self._blame.forget_refused_copies()
+            elif refused and not self._blame.save_own_row():
                 self._blame.record_refused_copies(refused, f"the table does not keep the rows of {name_keys(refused)}")
             return [key for key, row in rows.items() if row is None]
 

@@ -27,7 +27,7 @@ class Blame:
 
     def __init__(self, table: Table) -> None:
         self._table = table
-        self._last_saved_key, self._probe_key, self._choice_count = b"", b"", 0
+        self._probe_key, self._choice_count = b"", 0
         self._probe_error = self._copy_error = ""
         self._refused_copies: set[bytes] = set()
 
@@ -55,7 +55,7 @@ class Blame:
         """Raise ``StoreError`` unless the database can grow, and the table takes one of its own rows again."""
         try:
             self._table.database.prepare_write()
-            if not self._save_own_row():  # An empty table can only show that it is locked.
+            if not self.save_own_row():  # An empty table can only show that it is locked.
                 deadline = time.monotonic() + _REFUSAL_SECONDS_MAX
                 try:
                     try_one_row()
@@ -68,7 +68,7 @@ class Blame:
             raise
         self._probe_error = ""
 
-    def _save_own_row(self) -> bool:
+    def save_own_row(self) -> bool:
         """Return True after saving an indexed row again, or False if the table seems to have none.
 
         A new trigger could change that row. Each member therefore keeps to one row of its own choice, and to its copy.
@@ -78,10 +78,10 @@ class Blame:
         """
         table, errors = self._table, list[StoreError]()
         # The last row that was saved has passed any new constraint, which may forbid most of the old rows.
-        candidates = dict.fromkeys([self._probe_key, *self.choose_keys(), self._last_saved_key])
+        candidates = dict.fromkeys([self._probe_key, *self.choose_keys(), table.last_saved_key])
         keys, self._probe_key = [*filter(table.index.find, candidates)], b""
         if self._probe_error:  # During an outage, each row may wait for a timeout.
-            del keys[1:]
+            del keys[1:-1]
         for key in keys:
             try:
                 found = {key: table.rescued[key]} if key in table.rescued else table.database.get([key])
@@ -109,6 +109,11 @@ class Blame:
             self._refused_copies.update(keys)
             self._copy_error = problem if len(self._refused_copies) >= REFUSED_ROWS_MAX else ""
 
+    def forget_refused_copies(self) -> None:
+        """Record that the table has a row that it lacked."""
+        self._copy_error, self._refused_copies = "", set()
+
     def record_saved(self, key: bytes) -> None:
-        """Record that the table has taken the row of ``key``."""
-        self._last_saved_key, self._probe_error, self._copy_error, self._refused_copies = key, "", "", set()
+        """Record that the table has taken the new row of ``key``."""
+        self._table.last_saved_key, self._probe_error = key, ""
+        self.forget_refused_copies()

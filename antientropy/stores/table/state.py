@@ -67,7 +67,9 @@ class Table:
         self.database, self.index, self.checksum = database, index, checksum
         self.is_verified = is_verified
         """False if the rows had a foreign change at the start. The index is then incomplete until peers rebuild it."""
-        self.is_closed = False
+        self.is_recognized = is_verified or index.row_count > 0
+        """Whether the table had a row of the last commit at the start, and thus is not another store's."""
+        self.is_closed, self.last_saved_key = False, b""
         self.suspects: set[bytes] = set()
         """The keys at which the table may differ from the index."""
         self.refusal = ""

@@ -186,9 +186,12 @@ class Writer:
         old_rows = [before[key][0] for key in touched if key in before and is_found(before, key, table.index.find(key))]
         table.rescued |= {row.key: before[row.key] for row in old_rows}
         table.rejected_versions.extend(versions)
+        new_rows = [row for key, row in touched.items() if not table.index.find(key)]
         try:
-            self.blame.attempt(self._database.drop, [row for key, row in touched.items() if not table.index.find(key)])
-            self.blame.attempt(self._database.save, old_rows)
+            try:
+                self.blame.attempt(self._database.drop, new_rows)
+            finally:  # A table that forbids deletes still gets its old rows.
+                self.blame.attempt(self._database.save, old_rows)
             self.blame.attempt(table.review, [*touched])
         except RowRejectedError:
             # One row must not block all writes for good. It counts if it is exact, and is otherwise suspect.

@@ -186,6 +186,17 @@ def test_table_of_another_store_with_the_same_keys_is_refused():
         assert last.database.rows == wishes
 
 
+def test_table_whose_rows_were_all_written_again_while_it_was_down_is_restored():
+    @in_cluster
+    async def _(cluster):
+        first, _, last = shops = await start_filled(cluster)
+        await cluster.stop(last.member)
+        await first.carts.write(CARTS)
+        del last.database.rows["cart3"]
+        assert not await restart(cluster, last)
+        await wait_whole(cluster, shops)
+
+
 def test_scan_that_omits_rows_is_refused():
     @in_cluster
     async def _(cluster):
@@ -304,6 +315,19 @@ def test_row_that_is_damaged_everywhere_stays_and_the_others_are_restored(caplog
         assert "write or delete" in caplog.text
         await first.carts.put("cart1", CARTS["cart1"])
         await wait_whole(cluster, shops)
+
+
+def test_start_names_the_way_out_if_the_peers_have_lost_a_row_too():
+    @in_cluster
+    async def _(cluster):
+        first, _, last = shops = await start_filled(cluster)
+        for shop in shops:
+            del shop.database.rows["cart5"]
+        await cluster.stop(last.member)
+        reason = await restart(cluster, last)
+        assert ("cart5" in reason, "write or delete" in reason, "start the other" in reason) == (True, True, False)
+        await first.carts.delete("cart5")
+        await wait_whole(cluster, shops, {key: value for key, value in CARTS.items() if key != "cart5"}, seconds=90)
 
 
 def test_lone_member_restores_a_tombstone_and_refuses_to_start_with_another_change():
@@ -435,35 +459,42 @@ def test_member_whose_table_fails_is_not_ready_and_recovers_by_itself(trouble):
         await wait_whole(cluster, shops)
 
 
-@pytest.mark.parametrize("change", ["recreated with a required column", "has another type of values"])
+@pytest.mark.parametrize("change", ["recreated with a required column", "has another type of values", "is mended"])
 def test_member_that_cannot_restore_its_table_is_not_ready(change):
     @in_cluster
     async def _(cluster):
         first, _, last = shops = await start_filled(cluster)
-        database = last.database
-        if change == "has another type of values":
+        database, good_rows = last.database, dict(last.database.rows)
+        if change != "recreated with a required column":
             database.save = lambda rows: DictDatabase.save(database, [(key, version, 0.5) for key, version, _ in rows])
             database.save([*database.rows.values()])
         else:
             database.rows, database.save = {}, fail
-        await first.carts.put("new", "cart")
+        values = CARTS if change == "is mended" else CARTS | {"new": "cart"}
+        await (last.carts.get("cart1") if change == "is mended" else first.carts.put("new", "cart"))
         await cluster.wait_until(lambda: "failing" in last.reason, timeout_seconds=15)
         del database.save
-        await wait_whole(cluster, shops, CARTS | {"new": "cart"}, seconds=90)
+        if change == "is mended":  # No write follows.
+            database.rows = good_rows
+        await wait_whole(cluster, shops, values, seconds=90)
 
 
-def test_row_that_the_table_refuses_to_restore_keeps_no_other_row_out():
+@pytest.mark.parametrize(("missing", "refused"), [(CARTS, ["cart1"]), (DAMAGED_KEYS, DAMAGED_KEYS[:3])])
+def test_rows_that_the_table_refuses_to_restore_keep_no_other_row_out(missing, refused):
     @in_cluster
     async def _(cluster):
         *_, last = await start_filled(cluster)
-        last.database.rows = {}
+        last.database.rows = {key: row for key, row in last.database.rows.items() if key not in missing}
         last.database.save = lambda rows: (
-            fail() if "cart1" in next(zip(*rows, strict=True)) else DictDatabase.save(last.database, rows)
+            fail() if any(row[0] in refused for row in rows) else DictDatabase.save(last.database, rows)
         )
         await last.carts.get("cart1")
-        await cluster.wait_until(lambda: len(last.database.rows) == len(CARTS) - 1, timeout_seconds=5)
-        await asyncio.sleep(30)
-        assert not last.reason
+        await cluster.wait_until(
+            lambda: len(last.database.rows) == len(CARTS) - len(refused), timeout_seconds=5 * len(refused)
+        )
+        for _ in range(15):
+            await asyncio.sleep(2)
+            assert not last.reason
 
 
 def test_reason_is_storage_if_no_table_takes_rows():

@@ -131,6 +131,15 @@ def test_good_row_that_cannot_be_undone_counts_so_that_the_table_opens(store, da
     assert_has(store, database, KEPT | {"ada": "later", "new": "good"})
 
 
+def test_old_row_returns_although_a_new_one_cannot_be_dropped(store, database):
+    convert(database, lambda key, version, value: (key, version, 0.5 if value == "bad" else value))
+    store.write(to_rows({"later": "good"}))
+    database.drop = fail
+    with pytest.raises(RowRejectedError):
+        store.write(to_rows({"ada": "bad", "new": "good"}))
+    assert_has(store, database, KEPT | {"later": "good", "new": "good"})
+
+
 def test_undo_waits_for_a_database_that_fails(store, database):
     def convert_and_disconnect(rows):
         DictDatabase.save(database, [(key, version, 0.5) for key, version, _ in rows])
@@ -242,6 +251,24 @@ def test_new_constraint_that_forbids_the_last_saved_row_is_no_outage(store, data
     assert not store.outage
 
 
+@pytest.mark.parametrize("event", ["restart", "outage"])
+def test_new_constraint_that_forbids_the_old_rows_is_no_outage(store, database, event):
+    store.write(to_rows({f"key{number}": "old" for number in range(500)}))
+    refuse(database, lambda row: row[2] != "good")
+    store.write(to_rows({"last": "good"}, 3))
+    if event == "restart":
+        store.close()
+        store.claim("")
+    else:
+        save, database.save = database.save, fail
+        assert_is_outage(store)
+        database.save = save
+        store.probe()
+    with pytest.raises(RowRejectedError):
+        store.write(to_rows({"new": "bad"}))
+    assert not store.outage
+
+
 def test_probes_that_a_new_trigger_changes_damage_one_row_and_keep_it_readable(store, database):
     convert(database, lambda key, version, value: (key, version, value.upper()))
     refuse(database, lambda row: row[2] == "bad")
@@ -262,6 +289,13 @@ def test_key_that_displaces_another_through_a_second_index_is_undone(store, data
     with pytest.raises(RowRejectedError):
         store.write(to_rows({"Ada": "bad"}))
     assert_has(store, database, KEPT)
+
+
+def test_check_reports_a_row_that_only_the_scan_returns(store, database):
+    store.check_rows(lambda _: None)
+    database.scan = lambda: [*database.rows.values(), ("unreadable", 1, "inserted")]
+    with pytest.raises(StoreError, match="unreadable"):
+        store.check_rows(lambda _: None)
 
 
 def test_view_of_a_dict_may_change_during_a_scan(store, database):
