@@ -5,6 +5,8 @@ Key                    Value
 =====================  =================================================================================
 ``cluster``            the name of the first cluster that has used the database
 ``id``                 a random ID, which a copy of the database shares
+``nonce``, ``copy``,   random values that tell a copy from its original; see
+``suffix``             :mod:`antientropy.replicator.identity`
 ``key_type:KEYSPACE``  ``str``, ``bytes`` or ``int``; see :mod:`antientropy.replicas.key_type`
 ``key_type``           the same from a process without a service, or ``unknown``
 =====================  =================================================================================
@@ -15,7 +17,7 @@ These are stored data. The library adds entries, and only an operator deletes on
 from __future__ import annotations
 
 import secrets
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeGuard
 
 from antientropy.errors import ConfigError
 
@@ -29,6 +31,23 @@ class SystemTable(Protocol):
     def setdefault(self, key: str, value: str, /) -> str:
         """Store ``value`` unless ``key`` has one, atomically and durably, and return the stored value."""
         ...
+
+
+class MutableSystemTable(Protocol):
+    """The further methods that a system table may have."""
+
+    def get(self, key: str, /) -> str | None:
+        """Return the value of ``key``, or None."""
+        ...
+
+    def __setitem__(self, key: str, value: str, /) -> None: ...
+
+
+def is_mutable(table: object) -> TypeGuard[MutableSystemTable]:
+    """Return True if ``table`` can read and overwrite the entries that its ``setdefault`` stores."""
+    # In a subclass of dict that overrides only setdefault, the inherited methods do not reach the database.
+    kinds = [kind for kind in type(table).__mro__ if vars(kind).keys() & {"setdefault", "__setitem__"}]
+    return bool(kinds) and "__setitem__" in vars(kinds[0]) and hasattr(table, "get")
 
 
 def check_system_table(table: object) -> None:

@@ -39,9 +39,9 @@ class Receipt:
     """The last failure of another store's ``merge`` for a call with one of the rows."""
 
     @property
-    def store_count(self) -> int:
-        """The number of stores that have merged all the rows."""
-        return sum(count == self.row_count for count in self.merged_counts.values())
+    def stores(self) -> list[str]:
+        """The stores that have merged all the rows."""
+        return [store for store, count in self.merged_counts.items() if count == self.row_count]
 
 
 class Entry:

@@ -62,4 +62,4 @@ def test_rows_that_were_dropped_during_their_call_still_count_as_merged(call_sec
     outbox, entries = fill_outbox(5, receipt)
     outbox.trim("b", call_seconds, is_replying=False)
     outbox.remove("b", entries, is_merged=True)
-    assert (len(outbox.queues["b"]), receipt.store_count) == (0, 1)
+    assert (len(outbox.queues["b"]), len(receipt.stores)) == (0, 1)
