@@ -1,11 +1,13 @@
 """Adds triggers that guard a replicated table to a database on SQLite or PostgreSQL."""
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import sqlalchemy as sa
 
+logger = logging.getLogger(__name__)
 DELETE_ERROR = "'a repair would undo this; set deleted instead, and keep the id'"
 VERSION_ERROR = "'a repair would undo this; increase updated_at'"
 SQLITE_GUARDS = [
@@ -29,7 +31,13 @@ POSTGRES_GUARDS = [
         RETURN NEW; END $$""",
     "CREATE TRIGGER notes_guard BEFORE UPDATE OR DELETE ON notes FOR EACH ROW EXECUTE FUNCTION notes_guard()",
 ]
-HAS_POSTGRES_GUARDS = sa.text("SELECT 1 FROM pg_trigger WHERE tgname = 'notes_guard' AND tgrelid = 'notes'::regclass")
+TRUNCATE_GUARD = [  # TRUNCATE runs no row trigger.
+    "SET LOCAL lock_timeout = '2s'",  # All writers would queue behind this statement's wait.
+    f"""CREATE OR REPLACE FUNCTION notes_truncate() RETURNS trigger LANGUAGE plpgsql
+        AS $$ BEGIN RAISE {DELETE_ERROR}; END $$""",
+    "CREATE TRIGGER notes_truncate BEFORE TRUNCATE ON notes EXECUTE FUNCTION notes_truncate()",
+]
+LIST_POSTGRES_TRIGGERS = sa.text("SELECT tgname FROM pg_trigger WHERE tgrelid = 'notes'::regclass")
 
 
 @contextmanager
@@ -40,14 +48,27 @@ def begin(engine: sa.Engine) -> Iterator[sa.Connection]:
         yield db  # Workers that start together take turns.
 
 
+def execute_all(db: sa.Connection, statements: list[str]) -> None:
+    for statement in statements:
+        db.exec_driver_sql(statement)
+
+
 def create_notes(engine: sa.Engine, notes: sa.Table) -> None:
     """Create the table if it is missing, and make it reject the statements that a repair would undo."""
     with begin(engine) as db:
         notes.create(db, checkfirst=True)
-        if engine.name == "sqlite" or not db.scalar(HAS_POSTGRES_GUARDS):  # CREATE TRIGGER would wait for all writers.
-            guards = SQLITE_GUARDS if engine.name == "sqlite" else POSTGRES_GUARDS
-            for statement in guards:
-                db.exec_driver_sql(statement)
+        if engine.name == "sqlite":
+            execute_all(db, SQLITE_GUARDS)
+            return
+        triggers = db.scalars(LIST_POSTGRES_TRIGGERS).all()  # CREATE TRIGGER would wait for all writers.
+        if "notes_guard" not in triggers:
+            execute_all(db, POSTGRES_GUARDS)
+        if "notes_truncate" not in triggers:
+            try:
+                with db.begin_nested():
+                    execute_all(db, TRUNCATE_GUARD)
+            except sa.exc.DBAPIError as error:  # A table that is in use may be busy, or have another owner.
+                logger.warning("TRUNCATE is not rejected until a start as the table's owner succeeds: %s", error.orig)
 
 
 def connect(engine: sa.Engine) -> Any:

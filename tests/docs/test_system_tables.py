@@ -133,6 +133,25 @@ def test_table_rejects_the_statements_that_a_repair_would_undo(kind: str, locati
     assert execute("DELETE FROM notes") == []
 
 
+@pytest.mark.parametrize("kind", ["postgresql"])
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_truncate_is_rejected(location: str, old: Path, is_upgraded: bool, caplog: pytest.LogCaptureFixture) -> None:
+    engine, notes = sa.create_engine(location, poolclass=sa.NullPool), load_example()["notes"]
+    create_notes = runpy.run_path(str(EXAMPLES / "sqlalchemy_schema.py"))["create_notes"]
+    if is_upgraded:
+        runpy.run_path(str(old / "examples/sqlalchemy_schema.py"))["create_notes"](engine, notes)
+        with engine.begin() as db:
+            db.exec_driver_sql("DELETE FROM notes")
+            create_notes(engine, notes)  # An open transaction does not block the start.
+            db.exec_driver_sql("CREATE ROLE guest")
+        create_notes(sa.create_engine(location, poolclass=sa.NullPool, connect_args={"options": "-crole=guest"}), notes)
+        assert caplog.text.count("TRUNCATE is not") == 2
+    for _ in range(2):
+        create_notes(engine, notes)
+    with pytest.raises(sa.exc.DBAPIError, match="a repair would undo this"), engine.begin() as db:
+        db.exec_driver_sql("TRUNCATE notes")
+
+
 def load_example() -> dict[str, Any]:
     return runpy.run_path(str(EXAMPLES / "sqlalchemy_table.py"))
 
