@@ -1,0 +1,45 @@
+"""The thread for a replica's long-running work."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import ParamSpec, TypeVar
+
+from antientropy.stores.threads import application_threads
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Worker(ThreadPoolExecutor):
+    """Runs one job at a time, also after the main thread has ended, when Python shuts down all thread pools.
+
+    A ``WorkerPool`` would then run the job in its caller, which may hold a lock that it needs, or be an event loop.
+    """
+
+    def __init__(self, thread_name: str) -> None:
+        super().__init__(1, thread_name)
+        self._job_lock, self._is_closed = threading.RLock(), False
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> Future[T]:
+        """Schedule ``function``, or raise ``RuntimeError`` after :meth:`shutdown`."""
+
+        def run() -> T:
+            with self._job_lock:
+                return function(*args, **options)
+
+        try:
+            return super().submit(run)
+        except RuntimeError:
+            if self._is_closed:
+                raise
+            return application_threads.submit(run)
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Accept no further job, and wait for the running one."""
+        self._is_closed = True
+        super().shutdown(wait, cancel_futures=cancel_futures)
+        with self._job_lock:
+            pass
