@@ -64,16 +64,23 @@ def read_entry(table: SystemTable, key: str, default: str) -> str:
     return value
 
 
-def read_store_id(table: SystemTable, cluster_name: str) -> str:
+def read_store_id(table: SystemTable, cluster_name: str | None) -> str:
     """Return the ID of a database, and adopt the database if it has none.
 
     Args:
         table: The system table of the database.
-        cluster_name: The cluster of this node. If it is empty, any database is accepted.
+        cluster_name: The cluster of this node, or an empty string if it has no name. None accepts any database.
 
     Raises:
         ConfigError: The database belongs to another cluster, or the table does not keep its entries.
     """
+    # setdefault cannot read the entry without creating it, which would keep the cluster from getting a name later.
+    if cluster_name == "" and hasattr(table, "get") and isinstance(owner := table.get("cluster"), str):
+        problem = (
+            f"this database belongs to the cluster {owner!r:.200}, but this service has no cluster_name; pass that "
+            "name, or delete the entries 'cluster' and 'id' from the system table to merge its rows into this cluster"
+        )
+        raise ConfigError([problem])
     if cluster_name and (owner := read_entry(table, "cluster", cluster_name)) != cluster_name:
         problem = (
             f"this database belongs to the cluster {owner!r:.200}, and not to {cluster_name!r}; to adopt it and to "

@@ -8,6 +8,7 @@ from collections import UserDict
 from typing import Any
 
 import pytest
+from dict_database import DictDatabase
 from placed_dicts import ENDPOINTS, KEYS, Node, fail, in_cluster, set_ring, start
 
 from antientropy import (
@@ -88,6 +89,21 @@ def test_table_that_does_not_work_is_refused(open_store: Any) -> None:
     vars(table)["setdefault"] = lambda _key, value: value.encode()
     with pytest.raises(TypeError, match="must return"):
         open_store("shop", table)
+
+
+def test_service_without_a_name_refuses_a_database_that_has_one() -> None:
+    open_service_without_gossip("", table := dict[str, str]())
+    open_service_without_gossip("staging", table)
+    with pytest.raises(ConfigError, match=r"'staging'.*cluster_name"):
+        open_service_without_gossip("", table)
+
+
+async def test_service_without_a_name_refuses_a_row_store_that_has_one() -> None:
+    (database := DictDatabase()).system_table["cluster"] = "staging"
+    with database.open() as store:
+        assert store.row_count == 0  # A program without a service may read it.
+        with pytest.raises(ConfigError, match=r"'staging'.*cluster_name"):
+            await RepairService({"kv": store}, FixedMembership("127.0.0.1:1", [])).start()
 
 
 def test_gossiper_names_the_cluster() -> None:
