@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-PROGRAM = """
-import asyncio, threading, time
+SERVICE = """
+import time
 from pathlib import Path
 from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService
 
@@ -28,6 +28,20 @@ async def serve():
                 break
         await asyncio.wrap_future(service.node.replicas["kv"].rebuild())
     print("rows:", store.row_count)
+"""
+SHARDED_STORE = """
+from antientropy import AsyncShardedStore, MemoryRowStore
+from gossiper import AsyncGossiper, GossipConfig
+
+async def serve():
+    g = AsyncGossiper(GossipConfig.local())
+    carts = AsyncShardedStore(g, "carts", store := MemoryRowStore(), replication_factor=1)
+    async with g:
+        await carts.wait_ready(timeout_seconds=100)
+        print("rows:", store.row_count)
+"""
+START = """
+import asyncio, threading
 
 def main():
     threading.main_thread().join()
@@ -38,7 +52,8 @@ threading.Thread(target=main).start()
 
 
 @pytest.mark.slow
-def test_tombstones_are_purged_and_the_index_is_rebuilt(tmp_path: Path) -> None:
-    command = [sys.executable, "-c", PROGRAM]
+@pytest.mark.parametrize("program", [SERVICE, SHARDED_STORE], ids=["purge and rebuild", "sharded store"])
+def test_background_work_continues(program: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-c", program + START]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200, check=False)
     assert (result.stdout, result.stderr) == ("rows: 0\n", "")
