@@ -7,13 +7,19 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
 from typing import Any
+from wsgiref.types import StartResponse, WSGIEnvironment
 
 import pytest
 from browser import open_in_browser
 from playwright.sync_api import expect
+
+from gossiper import web
+from gossiper.web.stream import encode_event, encode_tick, start_stream
+from peerkit.http import WebListener, respond
 
 pytestmark = pytest.mark.slow
 
@@ -91,6 +97,59 @@ def test_five_members_and_the_repair_fit_a_laptop_and_no_next_repair_is_announce
         expect_no_scrolling()
         expect(repair).to_contain_text("no repair scheduled")
         expect(repair).not_to_contain_text("Next repair")
+
+
+def serve_crowded_page(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+    """Serve five nodes, of which the first is paused and has a long verdict, while the others all catch up."""
+    endpoints = [f"127.0.0.1:4000{number}" for number in range(1, 6)]
+    paused, observer = endpoints[:2]
+    if environ["PATH_INFO"] == "/":
+        return respond(start_response, "200 OK", "text/html", web.page({"token": ""}))
+    if environ["PATH_INFO"] == "/why":
+        return respond(start_response, "200 OK", "text/plain", f"{paused} is DOWN: " + "it is not responding. " * 9)
+    if environ["PATH_INFO"] == "/gaps":
+        watch = {"watcher": observer, "gaps": [], "phi": 1, "interval_seconds": 1, "slack_seconds": 0}
+        watch |= dict.fromkeys(("silence_seconds", "timeout_seconds", "extended_timeout_seconds"), 4)
+        watches = [watch | {"endpoint": endpoint} for endpoint in endpoints]
+        return respond(start_response, "200 OK", "application/json", json.dumps(watches))
+    nodes = {each: {"name": f"node{each[-1]}", "state": "running", "actions": []} for each in endpoints}
+    members = [{"endpoint": each, "liveness": "alive", "serving": True, "values": {}} for each in endpoints]
+    nodes[paused]["state"], members[0]["liveness"] = "paused", "down"
+    repair = {"mode": "repair", "ended_at": None, "progress": 0.5, "token_ratio": 0.6, "restricted": True}
+    repair |= dict.fromkeys(("rows_differing", "rows_moved", "find_bytes", "move_bytes"), 0)
+    parts = {
+        "controls": {"time": 0, "nodes": nodes, "has_token": True},
+        "members": {"cluster": "kvstore", "observer": observer, "has_values": True, "members": members},
+        "repairs": {
+            "ranges": [{"repaired_at": 1, "due_at": 1, "waits_for": [paused], "not_asked": [paused]}],
+            "repairs": [repair | {"coordinator": endpoint} for endpoint in endpoints[1:]],
+        },
+    }
+
+    def stream() -> Iterator[bytes]:
+        yield b"".join(encode_event(name, json.dumps(part)) for name, part in parts.items())
+        for _ in range(600):
+            yield encode_tick("")
+            time.sleep(0.1)
+
+    start_stream(start_response)
+    return stream()
+
+
+def test_five_members_fit_a_laptop_beside_a_long_verdict_and_many_repairs(chromium: str) -> None:
+    with (
+        closing(WebListener(serve_crowded_page, "0")) as listener,
+        open_in_browser(chromium, f"http://{listener.address}/", viewport={"width": 1280, "height": 900}) as page,
+    ):
+        expect(page.locator("p.why", has_text="DOWN")).to_be_visible()
+        expect(page.locator("#gaps > div", has_text="phi")).to_have_count(5)
+        expect(page.get_by_role("progressbar")).to_have_count(4)
+        for element in page.locator("#members > div, #gaps > div, section:visible").all():
+            expect(element).to_be_in_viewport(ratio=0.99)
+        members, section = (page.locator(name).bounding_box() for name in ("#members", "#members-section"))
+        assert members is not None
+        assert section is not None
+        assert section["y"] + section["height"] - members["y"] - members["height"] > 30, "another line must fit"
 
 
 def test_silence_of_a_paused_node_crosses_the_line_and_two_pauses_move_it(chromium: str) -> None:
