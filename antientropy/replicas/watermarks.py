@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 
 import numpy as np
@@ -23,8 +24,9 @@ class WatermarkStore:
     cannot read or write its metadata, in which case the caller must not rely on the update.
     """
 
-    def __init__(self, store: RowStore) -> None:
+    def __init__(self, store: RowStore, clock: Callable[[], float] = time.time) -> None:
         self._store = store
+        self._clock = clock
         self._lock = threading.RLock()
         self.is_initialized = False
         """True once :meth:`initialize` has run."""
@@ -44,6 +46,10 @@ class WatermarkStore:
             raise StoreCorruptError(
                 f"a stored watermark is corrupt: {error}; move the store's files aside and run a repair to refill it"
             ) from error
+
+    def get_synced_at(self, partitions: Sequence[int]) -> float:
+        """Return the time before which none of ``partitions`` has missed a write, or 0. This method does not block."""
+        return float(self._ledger.synced_at[list(partitions)].min())
 
     def initialize(self, as_of: int) -> None:
         """Renew a new store, or the partitions that have never been confirmed. Only the first call has an effect.
@@ -94,6 +100,7 @@ class WatermarkStore:
             self._stale_partitions.difference_update(np.flatnonzero(partitions).tolist())
             before = self.read()
             self._save(before, before.with_inherited(sponsors, partitions))
+            self._ledger.synced_at[partitions] = self._clock()  # The handoff brings all earlier rows.
 
     def pardon(self, purged: Versions, partitions: PartitionMask) -> None:
         """End the staleness of ``partitions``, which no session may be using, toward the watermarks ``purged``."""
@@ -142,7 +149,8 @@ class WatermarkStore:
                 return before
             after = before.with_fence(as_of, np.any([overlapping_partitions(part) for part in ranges], axis=0))
             self._save(before, after)
-            self._ledger.join(repair, np.any([tombstones.whole_partitions(part) for part in ranges], axis=0), as_of)
+            partitions = np.any([tombstones.whole_partitions(part) for part in ranges], axis=0)
+            self._ledger.join(repair, partitions, as_of, self._clock())
             return after
 
     def confirm(self, repair: int, confirmations: Sequence[tombstones.Confirmation]) -> None:

@@ -6,6 +6,8 @@ const LIVENESS_LABELS = { alive: "alive", suspect: "suspect", down: "down", unkn
 const PARTITION_COUNT = 256, NAMES_SHOWN_MAX = 3, BYTE_UNITS = ["B", "kB", "MB", "GB", "TB"];
 // The latest data from the observer, which is the node whose view is shown.
 let observer = "", members = [], jobs = [], views = {}, events = [], repairs = null, ring = null;
+// The status of each endpoint that has left or was removed.
+let departures = {};
 // The processes of a local cluster, by endpoint.
 let nodes = {};
 // The time of the last tick. The browser's own clock may be wrong.
@@ -15,6 +17,8 @@ let isConnected = false, isCurrent = false;
 
 // The nodes of a local development cluster have display names.
 const displayName = (endpoint) => nodes[endpoint]?.name ?? endpoint;
+// A node's own messages name its peers by their endpoints.
+const nameNodes = (text) => text.replace(/\d+(\.\d+){3}:\d+/g, displayName);
 const compareNames = (a, b) => a.localeCompare(b, "en", { numeric: true });
 function formatNames(endpoints) {
   const names = [...new Set(endpoints)].map(displayName).sort(compareNames), omittedCount = names.length - NAMES_SHOWN_MAX;

@@ -12,7 +12,7 @@ function createStrip(kinds, className) {
 function drawRing() {
   $("ring").hidden = !ring;
   if (!ring) return;
-  const holders = ring.members.sort(compareMembers), lagging = listLaggingMembers(), name = displayName(observer);
+  const holders = ring.members.sort(compareMembers), name = displayName(observer);
   const [incoming, outgoing] = ["i", "o"].map((kind) => holders.reduce((sum, holder) => sum + countKind(holder.partitions, kind), 0));
   const progress = !ring.created ? "No partitions exist yet." : incoming + outgoing ? `Handoff: ${incoming} partition copies to fill, ${outgoing} to drop.` : "Every partition is on its owners.";
   const adoptedCount = holders.filter((holder) => holder.replication_factor === ring.replication_factor).length;
@@ -22,11 +22,11 @@ function drawRing() {
   const speed = isStreaming ? ` ${name} is streaming ${Math.ceil(ring.rows_per_second).toLocaleString("en")} rows/s${remaining}.` : "";
   render($("ring-summary"), phrase`${factor} ${progress} ${name} has sent or received ${formatCount(ring.rows_streamed, "row")} in handoffs and repairs, and dropped ${ring.rows_dropped.toLocaleString("en")}.`, speed);
   $("ring-warning").hidden = !ring.blocker;
-  render($("ring-warning"), phrase`Blocked on ${name}: ${ring.blocker}`);
+  render($("ring-warning"), phrase`Blocked on ${name}: ${nameNodes(ring.blocker ?? "")}`);
   const cells = holders.flatMap((holder) => {
     const kinds = holder.partitions, [arriving, leaving] = [countKind(kinds, "i"), countKind(kinds, "o")], owned = countKind(kinds, "c") + arriving;
     const details = [!holder.alive && "down", holder.state !== "normal" && holder.state, `owns ${owned} (${Math.round(100 * owned / kinds.length)}%)`, arriving && `${arriving} in`, leaving && `${leaving} out`];
-    const liveness = holder.alive ? "alive" : "down", isLagging = lagging.includes(holder.endpoint);
+    const liveness = holder.alive ? "alive" : "down", isLagging = holder.needs_repair;
     return [
       createElement("span", [displayName(holder.endpoint), createElement("span", phrase` ${holder.rack}`, "soft")], `count ${liveness}`),
       createStrip(kinds, isLagging ? "lagging" : liveness),

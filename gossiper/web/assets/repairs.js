@@ -38,19 +38,13 @@ function describeSchedule(ranges) {
   return sentences.join(" ");
 }
 
-// Returns the live members that were down or have missed a write since a range that they share with the observer was repaired.
-function listLaggingMembers() {
-  const isLagging = (holder) => (repairs?.ranges ?? []).some((range) => range.replicas?.includes(holder.endpoint) && (range.repaired_at ?? 0) < holder.lagged_at);
-  return (ring?.members ?? []).filter((holder) => holder.alive && isLagging(holder)).map((holder) => holder.endpoint);
-}
-
 function drawRepairs() {
   $("repair").hidden = !repairs && !CONTROL;
-  const lagging = listLaggingMembers(), ranges = repairs?.ranges ?? [];
+  const lagging = (ring?.members ?? []).filter((holder) => holder.needs_repair).map((holder) => holder.endpoint), ranges = repairs?.ranges ?? [];
   render($("lagging"), lagging.length > 0 && `${formatNames(lagging)} may have missed writes, and ${lagging.length > 1 ? "need" : "needs"} a repair.`);
   // The failure of the button's repair is obsolete once a later repair is known.
   const failure = controls.repair_failure, isObsolete = failure && repairs?.repairs.some((repair) => (repair.ended_at ?? 0) > failure.time);
-  render($("repair-error"), failure && !isObsolete && [createTime(failure.time), " ", failure.message]);
+  render($("repair-error"), failure && !isObsolete && [createTime(failure.time), " ", nameNodes(failure.message)]);
   render($("running"), repairs?.repairs.map(describeRepair));
   const stalledCount = ranges.filter((range) => range.stalled).length, silent = ranges.flatMap((range) => range.not_asked ?? []);
   render($("ranges"), !repairs ? createElement("p", "No data about repairs is available.") : [

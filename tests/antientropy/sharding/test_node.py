@@ -10,11 +10,12 @@ from unittest.mock import AsyncMock, patch
 import pytest
 from sharded_nodes import KEYS, ShardedCluster, back_up, fails_with, in_cluster
 
-from antientropy import MemoryRowStore, Row, SchedulerSettings
-from antientropy.core.tokens import PARTITIONS
+from antientropy import MemoryRowStore, RepairOptions, RepairState, Row, SchedulerSettings
+from antientropy.core.tokens import PARTITION_RANGES, PARTITIONS, TokenRange
 from antientropy.errors import StoreCorruptError
 from antientropy.repair.coordinator.session import RepairSession
 from antientropy.repair.rpc.transport import REPAIR_SERVICE
+from antientropy.sharding.admin import build_ring_overview
 from antientropy.sharding.core.placement import Candidate, assign_owners, partition_of
 from antientropy.sharding.core.roster import PartitionState
 from antientropy.sharding.core.versions import version_at
@@ -645,6 +646,34 @@ async def test_restarted_node_counts_every_member_among_those_that_may_have_lagg
     await cluster.kill(1)
     await cluster.start(1)
     await cluster.wait_until(lambda: len(cluster[1]._exchange.lagged_at) == 2)
+
+
+@pytest.mark.slow
+@in_cluster
+async def test_member_needs_a_repair_until_all_of_its_partitions_have_had_one(cluster: ShardedCluster) -> None:
+    async def list_marks(observer: int) -> list[str]:
+        await asyncio.sleep(5)
+        overview: Any = build_ring_overview(cluster[observer], "", cluster[observer]._exchange.lagged_at)
+        return [member["endpoint"] for member in overview["members"] if member["needs_repair"]]
+
+    async def repair(*ranges: TokenRange) -> None:
+        service = cluster[1].repair_service
+        updates = [update async for update in service.repair(*service.keyspaces, RepairOptions(token_ranges=ranges))]
+        assert updates[-1].state is RepairState.COMPLETED
+
+    await cluster.grow_and_fill(4)
+    await cluster.kill(3)
+    await cluster.write(KEYS)
+    await cluster.start(3)
+    assert await list_marks(1) == [cluster.endpoint(3)]
+    await repair(*(PARTITION_RANGES[part] for part in sorted(cluster[1].roster.owned_partitions[cluster.host_id(1)])))
+    assert await list_marks(1) == [cluster.endpoint(3)]
+    await repair()
+    assert await list_marks(1) == []
+    await cluster[4].decommission()
+    assert await list_marks(2) == []
+    await cluster.kill(1)
+    assert await list_marks(2) == []
 
 
 @pytest.mark.slow
