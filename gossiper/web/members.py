@@ -32,7 +32,7 @@ class MemberList:
         """The list as JSON."""
 
     def update(self, views: Sequence[EndpointView]) -> None:
-        """Replace the list with ``views``, except for the members that have left or were removed."""
+        """Replace the list with ``views``. Of a member that has left or was removed, only the status is kept."""
         # Comparing whole views would be of no use, because they include the heartbeat.
         sources: list[tuple[object, ...]] = [
             (view.endpoint, view.generation, view.liveness, view.confirmed, view.metadata) for view in views
@@ -44,8 +44,9 @@ class MemberList:
             entry = self._entries.get(view.endpoint)
             entries[view.endpoint] = entry if entry and entry[0] == source else (source, self._describe(view))
         members = [description for _, description in entries.values() if description is not None]
+        departures = {view.endpoint: view.status for view in views if entries[view.endpoint][1] is None}
         self._sources, self._entries = sources, entries
-        self.count, self.json = len(members), json.dumps({**self._header, "members": members})
+        self.count, self.json = len(members), json.dumps({**self._header, "members": members, "departures": departures})
 
     def _describe(self, view: EndpointView) -> dict[str, object] | None:
         """Return what the page shows of a member. It must depend only on the fields that :meth:`update` compares."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 from playwright.sync_api import Page, expect, sync_playwright
 
@@ -17,7 +17,7 @@ def open_in_browser(chromium: str, address: str, **options: object) -> Iterator[
         sync_playwright() as playwright,
         playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"]) as browser,
     ):
-        page = browser.new_page(**options)  # type: ignore[arg-type]
+        page = browser.new_context(**options).new_page()  # type: ignore[arg-type]
         errors: list[object] = []
         page.on("pageerror", errors.append)
         page.set_default_timeout(TIMEOUT_MS)
@@ -25,6 +25,17 @@ def open_in_browser(chromium: str, address: str, **options: object) -> Iterator[
         page.goto(address)
         yield page
         assert errors == []
+
+
+@contextmanager
+def open_more_tabs(page: Page, count: int) -> Iterator[list[Page]]:
+    """Open the address of ``page`` in ``count`` more tabs, which share its connections, and yield them."""
+    with ExitStack() as stack:
+        tabs = [stack.enter_context(page.context.new_page()) for _ in range(count)]
+        for tab in tabs:
+            tab.goto(page.url, timeout=TIMEOUT_MS)
+            expect_current(tab)
+        yield tabs
 
 
 def expect_current(page: Page) -> None:

@@ -1,6 +1,11 @@
 // Follows the event stream, and marks the data as out of date whenever no current tick vouches for it.
+// A browser has only six connections to a server, so all tabs share one stream. The tab that has connected last passes
+// its events on, and the others close their own streams.
 
-const SILENCE_MS_MAX = 7000, RECONNECT_MS = 1000;
+const SILENCE_MS_MAX = 7000, RECONNECT_MS = 1000, TAKEOVER_MS_MAX = 300;
+const otherTabs = new BroadcastChannel(`status page ${BASE}`);
+// The ID of the stream that this tab follows, or 0. Only the tab that has opened that stream has an event source.
+let streamId = 0, eventSource = null, timer = null, offsetMin = Infinity;
 // The time of the last tick without a problem, by the sender's clock.
 let currentAt = null;
 
@@ -27,36 +32,68 @@ function showTick({ time, problem }) {
   loadExplanations();
 }
 
-function connect() {
-  const eventSource = new EventSource(`${BASE}live${CONTROL ? `?token=${CONTROL.token}` : ""}`);
-  const subscribe = (name, handler) => eventSource.addEventListener(name, (event) => handler(JSON.parse(event.data)));
-  const disconnect = (reason) => {
-    eventSource.close();
-    clearTimeout(watchdog);
-    const advice = CONTROL ? " If you have started it again, open the address that it has printed." : "";
-    showStatus(false, `${CONTROL ? "The cluster" : observer || "The node"} ${reason}.${advice}`);
-    setTimeout(connect, RECONNECT_MS);
-  };
-  let watchdog = setTimeout(disconnect, SILENCE_MS_MAX, "is not responding"), offsetMin = Infinity;
-  controls.time = -Infinity;
-  subscribe("members", showMembers);
-  subscribe("jobs", showJobs);
-  subscribe("views", showViews);
-  subscribe("repairs", (update) => { repairs = update; drawRing(); });
-  subscribe("ring", (update) => { ring = update; drawRing(); drawMap(); });
-  subscribe("events", (update) => { events = update; drawEvents(); });
-  if (CONTROL) subscribe("controls", showControls); else subscribe("gaps", showGaps);
-  subscribe("tick", (tick) => {
+const HANDLERS = {
+  members: showMembers, jobs: showJobs, views: showViews,
+  repairs: (update) => { repairs = update; },
+  ring: (update) => { ring = update; drawRing(); drawMap(); },
+  events: (update) => { events = update; drawEvents(); },
+  ...CONTROL ? { controls: showControls } : { gaps: showGaps },
+  tick: (tick) => {
     // On a slow link, ticks keep arriving but fall behind. Their delay counts as silence.
     const offset = performance.now() - 1000 * tick.time;
     offsetMin = Math.min(offsetMin, offset);
-    clearTimeout(watchdog);
-    watchdog = setTimeout(disconnect, SILENCE_MS_MAX - (offset - offsetMin), "is not responding");
+    schedule(handleSilence, SILENCE_MS_MAX - (offset - offsetMin));
     showTick(tick);
-  });
-  // The browser has closed the stream if it received a status such as 503, or a proxy's 502.
-  eventSource.onerror = () => disconnect(eventSource.readyState === EventSource.CLOSED ? "has too many open pages or is not running" : "is not responding");
+  },
+};
+
+// A tab waits either for the next tick or for its time to reconnect.
+function schedule(action, delayMs) {
+  clearTimeout(timer);
+  timer = setTimeout(action, delayMs);
 }
 
+function closeStream() {
+  eventSource?.close();
+  eventSource = null;
+  streamId = 0;
+}
+
+// Without a reason, the tab that had the stream was closed. The random delay lets one of the others go first.
+function disconnect(reason) {
+  closeStream();
+  const advice = CONTROL ? " If you have started it again, open the address that it has printed." : "";
+  if (reason) showStatus(false, `${CONTROL ? "The cluster" : observer || "The node"} ${reason}.${advice}`);
+  schedule(connect, (reason ? RECONNECT_MS : 0) + Math.random() * TAKEOVER_MS_MAX);
+}
+const handleSilence = () => disconnect("is not responding");
+
+// Every stream starts with all parts of the page, so a tab can follow a stream only from its start.
+function handleMessage({ id, name, data }) {
+  if (name === "start" && id > streamId) {
+    closeStream();
+    [streamId, offsetMin, controls.time] = [id, Infinity, -Infinity];
+    schedule(handleSilence, SILENCE_MS_MAX);
+  } else if (id === streamId) {
+    if (name === "end") disconnect(data); else HANDLERS[name]?.(JSON.parse(data));
+  }
+}
+
+function share(name, data, id = streamId) {
+  otherTabs.postMessage({ id, name, data });
+  handleMessage({ id, name, data });
+}
+
+function connect() {
+  share("start", null, Date.now() + Math.random());
+  eventSource = new EventSource(`${BASE}live`);
+  for (const name of Object.keys(HANDLERS)) eventSource.addEventListener(name, (event) => share(name, event.data));
+  // The browser has closed the stream if it received a status such as 503, or a proxy's 502.
+  eventSource.onerror = ({ target }) => share("end", target.readyState === EventSource.CLOSED ? "has too many open pages or is not running" : "is not responding");
+}
+
+otherTabs.onmessage = (event) => handleMessage(event.data);
+// A browser may freeze a tab in the background.
+for (const [target, kind] of [[window, "pagehide"], [document, "freeze"]]) target.addEventListener(kind, () => eventSource && share("end", ""));
 connect();
 if (CONTROL) pollGaps();

@@ -1,15 +1,18 @@
 // The buttons of a local cluster.
 
-// Each button keeps its place and its element, and none ever turns into Kill. A repeated press is thus harmless.
+// Each button keeps its place and its element, and the focus never moves. A repeated press thus neither kills a node
+// nor starts the one that it has killed.
 const BUTTON_ACTIONS = [["kill"], ["pause", "resume", "start"], ["cut off", "heal"]];
 const ACTION_TIMEOUT_MS = 5000;
 let controls = { time: -Infinity }, pendingPresses = Promise.resolve();
 
+// A page that has outlived its cluster has the token of that cluster.
+const hasToken = () => Boolean(CONTROL.token) && CONTROL.run_id === controls.run_id;
 const isEnabled = (button) => button.getAttribute("aria-disabled") === "false";
 
 // Unlike the attribute "disabled", this leaves the focus where it is.
 function enableButton(button, isAvailable) {
-  button.setAttribute("aria-disabled", !(isAvailable && isConnected && controls.has_token));
+  button.setAttribute("aria-disabled", !(isAvailable && isConnected && hasToken()));
 }
 
 // A press waits for the reply to the previous one, and then does what its button offers by then.
@@ -24,7 +27,7 @@ async function sendAction({ node, action }) {
   const body = JSON.stringify({ token: CONTROL.token, node, action });
   let error = "";
   try {
-    const response = await fetch(`${BASE}do`, { method: "POST", body, signal: AbortSignal.timeout(ACTION_TIMEOUT_MS) });
+    const response = await fetch(`${BASE}do`, { method: "POST", body, priority: "high", signal: AbortSignal.timeout(ACTION_TIMEOUT_MS) });
     if (response.ok) showControls(await response.json()); else error = await response.text() || `Status ${response.status}`;
   } catch {
     error = `There was no reply to "${node ? `${action} ${node}` : action}". Check whether it has taken effect.`;
@@ -42,7 +45,6 @@ function showButtons(box, node) {
     render(button, action[0].toUpperCase() + action.slice(1));
     enableButton(button, node.actions.includes(action));
   });
-  if (node.state === "stopped" && document.activeElement === box.firstChild) box.children[1].focus();
 }
 
 function drawControls() {
@@ -51,7 +53,7 @@ function drawControls() {
   $("repair-button").hidden = false;
   enableButton($("repair-button"), !controls.is_repairing && Object.values(nodes).some((node) => node.state === "running"));
   render($("repair-button"), controls.is_repairing ? "Repairing…" : "Repair now");
-  $("token-notice").hidden = !isConnected || controls.has_token;
+  $("token-notice").hidden = !isConnected || hasToken();
 }
 
 function showControls(update) {

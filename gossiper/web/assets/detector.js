@@ -41,7 +41,7 @@ function createGapsRow(endpoint, watch) {
 function showGaps(watches) {
   // While a member changes watchers, two report it. The shorter silence is the current one.
   const byEndpoint = new Map(watches.sort((a, b) => b.silence_seconds - a.silence_seconds).map((watch) => [watch.endpoint, watch]));
-  const endpoints = CONTROL ? Object.keys(nodes) : [...byEndpoint.keys()].sort(compareNames);
+  const endpoints = CONTROL ? Object.keys(nodes).filter((endpoint) => !departures[endpoint]) : [...byEndpoint.keys()].sort(compareNames);
   $("detector").hidden = !watches.length && (!CONTROL || $("detector").hidden);
   render($("gaps"), endpoints.map((endpoint) => createGapsRow(endpoint, byEndpoint.get(endpoint))));
 }

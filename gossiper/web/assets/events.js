@@ -11,7 +11,7 @@ const EVENT_CLASSES = { alive: "alive", trusted: "alive", suspected: "suspect", 
 function describeValue(key, value) {
   if (key !== "HEALTH") return value === null ? phrase`deleted ${key}` : phrase`published ${key} = ${value}`;
   const [state, ...reason] = (value ?? "serving").split(",");
-  return state === "serving" ? "is serving" : phrase`is not serving: ${reason.join(",") || "no reason given"}`;
+  return state === "serving" ? "is serving" : phrase`is not serving: ${nameNodes(reason.join(",")) || "no reason given"}`;
 }
 
 function describeEvent(event) {
@@ -28,10 +28,12 @@ function describeEvent(event) {
 function createEventItem(event) {
   const subject = event.endpoint && [createElement("b", displayName(event.endpoint)), " "];
   const text = createElement("span", [subject, describeEvent(event), event.token && createElement("div", `token ${event.token}`, "soft")]);
-  return withKey(`${event.number} ${event.time}`, createElement("li", [createTime(event.time), text], EVENT_CLASSES[event.event]));
+  const className = event.event === "dead" && event.reason === "shutdown" ? "" : EVENT_CLASSES[event.event];
+  return withKey(`${event.number} ${event.time}`, createElement("li", [createTime(event.time), text], className));
 }
 
 function drawEvents() {
-  render($("events"), events.map(createEventItem));
+  // A member that leaves or is removed has an event of its own.
+  render($("events"), events.filter((event) => event.event !== "dead" || !["LEFT", "removed"].includes(event.reason)).map(createEventItem));
   $("no-events").hidden = events.length > 0 || !observer;
 }

@@ -11,6 +11,7 @@ const compareMembers = (a, b) => compareNames(displayName(a.endpoint), displayNa
 function showMembers(update) {
   members = update.members.sort(compareMembers);
   observer = update.observer;
+  departures = update.departures ?? {};
   document.title = `Cluster ${update.cluster}`;
   render($("cluster"), phrase`Cluster ${update.cluster}`);
   render($("from"), `${formatCount(members.length, "member")}, as seen by ${displayName(observer)}`);
@@ -27,7 +28,7 @@ function showMembers(update) {
 function drawMembers() {
   const known = new Set(members.map((member) => member.endpoint));
   // A process of a local cluster needs its buttons even if no node reports it.
-  const unreported = Object.keys(nodes).filter((endpoint) => !known.has(endpoint)).map((endpoint) => ({ endpoint, serving: true, values: {} }));
+  const unreported = Object.keys(nodes).filter((endpoint) => !known.has(endpoint)).map((endpoint) => ({ endpoint, departure: departures[endpoint]?.toLowerCase(), serving: true, values: {} }));
   const listed = [...members, ...unreported].sort(compareMembers), isLarge = listed.length >= LARGE_CLUSTER_MIN;
   $("filter").hidden = !isLarge;
   $("members").classList.toggle("many", isLarge && !CONTROL);
@@ -46,7 +47,7 @@ function drawMember(member, sharedKeys) {
   if (!rows.has(member.endpoint)) {
     const details = createElement("details", ["summary", "pre", "dl"].map((tag) => createElement(tag)));
     details.addEventListener("toggle", loadExplanations);
-    rows.set(member.endpoint, createElement("div", [details, createElement("p", "", "why"), createElement("div", "", "buttons")]));
+    rows.set(member.endpoint, createElement("div", [details, createElement("p", "", "why"), createElement("p", "", "failure warning"), createElement("div", "", "buttons")]));
   }
   const row = rows.get(member.endpoint), [summary, , list] = row.firstChild.children, node = nodes[member.endpoint];
   showButtons(row.lastChild, node);
@@ -57,17 +58,18 @@ function drawMember(member, sharedKeys) {
   if (row.renderedInputs === inputs) return row;
   row.renderedInputs = inputs;
   row.className = member.liveness ?? "";
-  const state = [LIVENESS_LABELS[member.liveness] ?? "no data", member.status !== "NORMAL" && member.status].filter(Boolean).join(", ");
+  const state = [LIVENESS_LABELS[member.liveness] ?? member.departure ?? "no data", member.status !== "NORMAL" && member.status].filter(Boolean).join(", ");
   const parts = {
     name: createElement("b", node?.name, "name"),
     endpoint: createElement("b", member.endpoint),
     state: createElement("span", state, "soft"),
-    process: node && node.state !== "running" && createElement("span", node.state, "process"),
+    process: node && node.state !== "running" && !(member.departure && node.state === "stopped") && createElement("span", node.state, "process"),
     leader: roles.length > 0 && Object.assign(createElement("span", "leader", "badge"), { title: `Leader of ${roles.join(", ")}` }),
-    health: !member.serving && member.liveness !== "down" && createElement("span", phrase`not serving: ${member.reason || "no reason given"}`),
+    health: !member.serving && member.liveness !== "down" && createElement("span", phrase`not serving: ${nameNodes(member.reason ?? "") || "no reason given"}`),
     values: createElement("span", joinContent(visibleValues.map(([key, value]) => withKey(key, createElement("span", phrase`${key.toLowerCase()} ${value}`))), " · "), "says soft small"),
   };
   render(summary, Object.entries(parts).map(([key, part]) => part && withKey(key, part)));
+  render(row.querySelector(".failure"), node?.failure && nameNodes(node.failure));
   render(list, values.map(([key, value]) => [withKey(key, createElement("dt", key)), withKey(key, createElement("dd", value))]));
   return row;
 }
@@ -102,7 +104,7 @@ async function loadExplanation(endpoint, row, refreshMs) {
     .then((response) => response.ok ? response.text() : null).catch(() => null);
   if (explanations.get(row) !== request) return;  // The member has changed meanwhile.
   request.dueAt = performance.now() + refreshMs * (request.isOpen || !text ? 1 : VERDICT_REFRESH_FACTOR);
-  const [, verdict, evidence = ""] = (text ?? "No current explanation is available.").match(/^([^]*?)(?:\n(?=To remove|\n)([^]*))?$/);
+  const [, verdict, evidence = ""] = nameNodes(text ?? "No current explanation is available.").match(/^([^]*?)(?:\n(?=To remove|\n)([^]*))?$/);
   render(verdictElement, verdict.replaceAll("\n", " "));
   if (request.isOpen) render(details.children[1], evidence.split(/(?<=\n)/));
 }

@@ -79,7 +79,12 @@ class ClusterControls:
     def describe(self) -> dict[str, object]:
         """Return the name, state and actions of each node by endpoint, and the state of the repair, as JSON values."""
         nodes = {
-            node.peers: {"name": name, "state": self.get_state(node), "actions": self.list_actions(node)}
+            node.peers: {
+                "name": name,
+                "state": self.get_state(node),
+                "actions": self.list_actions(node),
+                "failure": node.read_failure(),
+            }
             for name, node in self._nodes.items()
         }
         return {"nodes": nodes, "is_repairing": self._is_repairing, "repair_failure": self._repair_failure}
@@ -103,6 +108,7 @@ class ClusterControls:
                 # The previous process may have ended without the action "kill".
                 self._paused_nodes.discard(name)
                 self._cut_off_nodes.discard(name)
+                node.settings["rejoin"] = True  # The node may have been decommissioned.
                 node.start(wait=False)
             elif action == "kill":
                 node.kill()

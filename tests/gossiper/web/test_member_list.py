@@ -48,7 +48,8 @@ def test_every_visible_change_is_shown(others: list[EndpointView]) -> None:
 
 
 def test_member_that_has_left_is_not_listed() -> None:
-    assert make_list(FIRST, make_view("b:1", STATUS="LEFT")).json == make_list(FIRST).json
+    expected = json.loads(make_list(FIRST).json) | {"departures": {"b:1": "LEFT"}}
+    assert json.loads(make_list(FIRST, make_view("b:1", STATUS="LEFT")).json) == expected
 
 
 def test_only_changed_members_are_described_again() -> None:

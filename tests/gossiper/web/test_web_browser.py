@@ -10,7 +10,7 @@ from contextlib import closing
 from wsgiref.types import StartResponse, WSGIEnvironment
 
 import pytest
-from browser import expect_current, expect_stale, open_in_browser
+from browser import expect_current, expect_stale, open_in_browser, open_more_tabs
 from job_periods import compute_long_interval
 from playwright.sync_api import Locator, Page, expect
 
@@ -219,6 +219,32 @@ def test_page_beyond_the_limit_says_so_and_connects_later(site: Site) -> None:
     page.unroute("**/live")
     expect(page.locator("#from")).to_contain_text("1 member", timeout=30_000)
     expect_current(page)
+
+
+def test_seven_tabs_stay_current_and_outlive_the_tab_that_has_the_stream(site: Site) -> None:
+    with open_more_tabs(site.page, 6) as tabs:
+        site.page.locator("summary").click()
+        expect(site.page.locator(".why")).to_contain_text("is UP")
+        site.page.evaluate(
+            "new MutationObserver(() => window.hadNotice = true).observe($('notice'), {childList: true})"
+        )
+        tabs.pop().close()
+        site.observer.publish({"note": "for all tabs"})
+        for tab in site.page, *tabs:
+            expect(tab.locator(".says")).to_contain_text("for all tabs")
+        assert not site.page.evaluate("window.hadNotice")
+
+
+def test_clean_stop_and_clean_leave_are_not_logged_as_failures(site: Site) -> None:
+    stopping, leaving = site.cluster.start_node(), site.cluster.start_node()
+    expect(site.page.locator("#counts")).to_contain_text("3 alive")
+    leaving.leave()
+    site.cluster.stop(stopping)
+    events = site.page.locator("#events")
+    expect(events).to_contain_text(f"{leaving.endpoint} left")
+    expect(events).to_contain_text(f"{stopping.endpoint} shut down")
+    expect(events).not_to_contain_text("is down")
+    expect(events.locator(".down")).to_have_count(0)
 
 
 def find_row(page: Page, endpoint: str) -> Locator:

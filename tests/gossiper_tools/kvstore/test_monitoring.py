@@ -142,6 +142,10 @@ class FakeNode:
     def __init__(self, name: str) -> None:
         self.name, self.peers, self.is_running = name, f"{name}:7000", True
         self.received: list[object] = []
+        self.settings: dict[str, object] = {}
+
+    def read_failure(self) -> str:
+        return ""
 
     def is_ready(self) -> bool:
         return True

@@ -53,7 +53,7 @@ def test_buttons_work_by_keyboard_on_a_phone(chromium: str) -> None:
         expect(page.locator("#leaders")).to_be_hidden()
         press("kill", "node2", "1 down")
         expect(page.locator("p.why", has_text="connection refused")).to_be_visible()
-        expect(page.get_by_role("button", name="start node2")).to_be_focused()
+        expect(page.get_by_role("button", name="kill node2")).to_be_focused()
         press("start", "node2", "^3 alive")
         press("pause", "node3", "1 down")
         expect(page.get_by_text(re.compile("node3 is down .* all others"))).to_be_visible()
@@ -104,7 +104,7 @@ def serve_crowded_page(environ: WSGIEnvironment, start_response: StartResponse) 
     endpoints = [f"127.0.0.1:4000{number}" for number in range(1, 6)]
     paused, observer = endpoints[:2]
     if environ["PATH_INFO"] == "/":
-        return respond(start_response, "200 OK", "text/html", web.page({"token": ""}))
+        return respond(start_response, "200 OK", "text/html", web.page({"token": "t", "run_id": "r"}))
     if environ["PATH_INFO"] == "/why":
         return respond(start_response, "200 OK", "text/plain", f"{paused} is DOWN: " + "it is not responding. " * 9)
     if environ["PATH_INFO"] == "/gaps":
@@ -118,7 +118,7 @@ def serve_crowded_page(environ: WSGIEnvironment, start_response: StartResponse) 
     repair = {"mode": "repair", "ended_at": None, "progress": 0.5, "token_ratio": 0.6, "restricted": True}
     repair |= dict.fromkeys(("rows_differing", "rows_moved", "find_bytes", "move_bytes"), 0)
     parts = {
-        "controls": {"time": 0, "nodes": nodes, "has_token": True},
+        "controls": {"time": 0, "nodes": nodes, "run_id": "r"},
         "members": {"cluster": "kvstore", "observer": observer, "has_values": True, "members": members},
         "repairs": {
             "ranges": [{"repaired_at": 1, "due_at": 1, "waits_for": [paused], "not_asked": [paused]}],

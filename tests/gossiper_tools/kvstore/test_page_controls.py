@@ -8,18 +8,23 @@ from __future__ import annotations
 import json
 import re
 import signal
+import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import pytest
-from browser import expect_current, expect_stale, open_in_browser
+from browser import expect_current, expect_stale, open_in_browser, open_more_tabs
 from playwright.sync_api import Locator, Page, expect
 
+from antientropy.core.tokens import PARTITION_RANGES, TokenRange
+from antientropy.v1.admin_pb2 import REPAIR_STATE_COMPLETED
 from gossiper_tools.kvstore.devcluster.children import wait_until
 from gossiper_tools.kvstore.devcluster.page import ClusterPage
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster, stop_cluster
+from gossiper_tools.nodetool.connection import NodeClient
 from peerkit.http import WebListener
+from peerkit.tls.settings import SecuritySettings
 
 pytestmark = pytest.mark.slow
 
@@ -43,6 +48,21 @@ class Site:
         wait_until(lambda: all(node.alive_count() == len(self.nodes) for node in self.nodes.values()), "a node is down")
         expect(self.page.get_by_role("status")).to_have_text(re.compile("^4 alive"))
         expect_current(self.page)
+
+    def find_row(self, name: str) -> Locator:
+        return self.page.locator("#members > div", has=self.page.locator(".name", has_text=name))
+
+    def repair(self, name: str, ranges: Iterable[TokenRange] = ()) -> None:
+        token_ranges = [(part.first, part.last) for part in ranges]
+        with NodeClient("127.0.0.1", int(self.nodes[name].port), 60, SecuritySettings()) as admin:
+            *_, update = admin.start_repair(120, mode="repair", keyspace="kv", token_ranges=token_ranges)
+        assert update.state == REPAIR_STATE_COMPLETED
+
+    def expect_marks(self, *names: str) -> None:
+        """Wait until exactly the nodes called ``names`` are marked as needing a repair."""
+        marked = self.page.locator("#holders .count:has(+ .lagging)")
+        expect(marked).to_have_text([re.compile(name) for name in names])
+        expect(self.page.locator("#lagging")).to_be_visible(visible=bool(names))
 
     def find_observer(self) -> LocalNode:
         return self.nodes[self.page.locator("#from").inner_text().split()[-1]]
@@ -100,6 +120,7 @@ def test_node_that_has_missed_writes_is_marked_until_a_repair_whose_whole_count_
     expect(page.locator("#holders")).to_contain_text("down")
     button.click()
     expect(page.locator("#repair-error")).to_contain_text("is down")
+    expect(page.locator("#repair-error")).to_contain_text("node1")
     miss_writes(b"first")
     assert site.find_observer().name != "node1"
     command = [sys.executable, "-m", "gossiper_tools.nodetool", "-p", site.nodes["node1"].port, "repair"]
@@ -116,6 +137,82 @@ def test_node_that_has_missed_writes_is_marked_until_a_repair_whose_whole_count_
     miss_writes(b"second")
     button.click()
     expect_repaired(count)
+
+
+def test_mark_outlasts_a_partial_repair_and_stays_away_after_a_complete_one(site: Site) -> None:
+    page, observer = site.page, site.find_observer()
+    lagging, leaving, _ = (name for name in site.nodes if name != observer.name)
+    site.repair(observer.name)
+    site.expect_marks()
+    site.find_button(f"kill {lagging}").click()
+    expect(page.locator("#holders")).to_contain_text("down")
+    with observer.client() as client:
+        client.put(b"missed", b"value")
+    site.find_button(f"start {lagging}").click()
+    site.expect_healthy()
+    site.expect_marks(lagging)
+
+    # A cancelled repair can leave the same state: every range of the observer is repaired, and the others are not.
+    strip = page.evaluate("ring.members.find((holder) => holder.endpoint === observer).partitions")
+    ranges = [PARTITION_RANGES[number] for number, kind in enumerate(strip) if kind == "c"]
+    site.repair(observer.name, ranges)
+    expect(page.locator("#running")).to_contain_text(f"{len(ranges)} of 256")
+    expect(page.locator("#ranges")).to_contain_text(f"All {len(ranges)} ranges")
+    site.expect_marks(lagging)
+
+    site.repair(observer.name)
+    site.expect_marks()
+    site.find_button(f"kill {observer.name}").click()
+    expect(page.locator("#from")).not_to_contain_text(observer.name)
+    expect(page.locator("#ranges")).to_contain_text(f"{observer.name} may be missing")
+    expect(page.locator("#holders")).to_contain_text("down")
+    site.expect_marks()
+    site.find_button(f"start {observer.name}").click()
+    site.expect_healthy()
+    site.repair(leaving)
+
+    command = [sys.executable, "-m", "gossiper_tools.nodetool", "-p", site.nodes[leaving].port, "decommission"]
+    subprocess.run(command, check=True, timeout=120)
+    assert site.nodes[leaving].wait() == 0
+    expect(site.find_row(leaving).locator("summary")).to_have_text(re.compile(r"\dleft$"))
+    expect(page.locator("#holders .detail")).to_have_text(["owns 256 (100%)"] * 3)
+    expect(page.locator("#ranges")).to_contain_text("256 ranges")
+    site.expect_marks()
+    expect(page.locator("#events")).to_contain_text(f"{leaving} left")
+    expect(page.locator("#events")).not_to_contain_text("LEFT")
+    site.find_button(f"start {leaving}").click()
+    site.expect_healthy()
+    wait_until(lambda: all(node.describe().is_settled for node in site.nodes.values()), "the handoff has not finished")
+    expect(page.locator("#holders .detail")).to_have_text([re.compile(r"^owns \d+ \(\d\d%\)$")] * 4)
+
+
+def test_enter_twice_on_kill_leaves_the_node_stopped_and_a_failed_start_says_why(site: Site) -> None:
+    node, row = site.nodes["node3"], site.find_row("node3")
+    process = node.process
+    site.find_button("kill node3").press("Enter")
+    expect(site.find_button("start node3")).to_be_enabled()
+    site.page.keyboard.press("Enter")
+    site.page.evaluate("pendingPresses")
+    assert node.process is process
+    expect(row.locator(".why")).to_contain_text("node3 is DOWN")
+
+    with socket.create_server(("127.0.0.1", int(node.clients.rpartition(":")[2]))):
+        site.find_button("start node3").click()
+        expect(row.locator(".failure")).to_contain_text("in use")
+    node.wait()
+    site.find_button("start node3").click()
+    site.expect_healthy()
+    expect(row.locator(".failure")).to_be_hidden()
+
+
+def test_buttons_work_in_six_tabs(site: Site) -> None:
+    with open_more_tabs(site.page, 5) as tabs:
+        site.find_button("pause node2").click()
+        for tab in site.page, *tabs:
+            expect(tab.locator(".process")).to_have_text("paused")
+        tabs[0].get_by_role("button", name="resume node2").click()
+        site.expect_healthy()
+        expect(site.page.locator("#action-error")).to_be_hidden()
 
 
 def test_paused_nodes_can_be_resumed_after_a_reload(site: Site) -> None:
@@ -137,7 +234,7 @@ def test_node_that_is_starting_is_neither_cut_off_nor_killed_by_a_second_press(s
         return node.is_ready()
 
     site.find_button("kill node3").press("Enter")
-    expect(site.find_button("start node3")).to_be_focused()
+    site.find_button("start node3").focus()
     # The shell stops itself, so the node is starting until the test lets it continue.
     node.prefix = ["sh", "-c", 'kill -STOP $$; exec "$@"', "sh"]
     try:
