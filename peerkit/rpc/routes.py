@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -32,8 +32,6 @@ class Route:
     """The ``ip:port`` of the servers. gRPC stays with the first that connects."""
     pin: Pin | None = None
     """The credentials, or None for plaintext."""
-    attempt: int = 0
-    """The number of failed routes that this one replaces."""
     expires_at: float = math.inf
     """The monotonic time until which the addresses of a host name are used."""
     has_connected: bool = False
@@ -43,6 +41,11 @@ class Route:
     def certificates(self) -> tuple[bytes, ...]:
         """The pinned certificates, if there are any."""
         return self.pin.certificates if self.pin else ()
+
+    @property
+    def first_ip(self) -> str:
+        """The IP address that gRPC tries first. It does not report the one with which it has stayed."""
+        return split_endpoint(self.addresses[0])[0]
 
     @property
     def can_change(self) -> bool:
@@ -77,6 +80,7 @@ async def find_route(
     handshake_seconds: float,
     failed: Route | None = None,
     *,
+    avoided_ip: str = "",
     aliases: Sequence[str] = (),
     accepted: asyncio.Event | None = None,
 ) -> Route:
@@ -86,7 +90,8 @@ async def find_route(
         tls: The credentials, or None for plaintext.
         endpoint: The ``host:port`` of the server.
         handshake_seconds: The deadline of the pre-flight. The lookup takes as long as the system needs.
-        failed: The route on which the call has failed. Successive routes start with each address in turn.
+        failed: The route on which the call has failed.
+        avoided_ip: The address to try last. Successive routes thus start with each address in turn.
         aliases: Other host names that the certificate may have.
         accepted: An event that is set when the server has accepted the connection of the pre-flight.
 
@@ -96,19 +101,18 @@ async def find_route(
     Raises:
         PreflightError: If the host cannot be resolved, or the pre-flight fails.
     """
-    ips, attempt = await find_addresses(endpoint), 0
-    if failed is not None:
-        attempt, ips = failed.attempt + 1, sorted(ips)  # A name server may shuffle them.
-        ips = ips[attempt % len(ips) :] + ips[: attempt % len(ips)]
+    ips = await find_addresses(endpoint)
+    if avoided_ip in ips:
+        ips = sorted(ips, key=lambda ip: (ip <= avoided_ip, ip))  # A name server may shuffle them.
     expires_at = math.inf if is_ip_endpoint(endpoint) else time.monotonic() + _ADDRESS_SECONDS_MAX
     if tls is None or (failed is None and not tls.checks_identities):
         addresses = [join_endpoint(ip, split_endpoint(endpoint)[1]) for ip in ips]
-        return Route(endpoint, addresses, None if tls is None else Pin(tls.material, endpoint), attempt, expires_at)
+        return Route(endpoint, addresses, None if tls is None else Pin(tls.material, endpoint), expires_at)
     failed_pin = None if failed is None or failed.has_connected else failed.pin
     pin = await verify_server(
         tls, endpoint, handshake_seconds, addresses=ips, aliases=aliases, failed_pin=failed_pin, accepted=accepted
     )
-    return Route(endpoint, [pin.address], pin, attempt, expires_at)
+    return Route(endpoint, [pin.address], pin, expires_at)
 
 
 def should_retry(route: Route, error: grpc.RpcError, attempt: int) -> bool:
@@ -122,6 +126,12 @@ def should_retry(route: Route, error: grpc.RpcError, attempt: int) -> bool:
     if not route.can_change and (route.pin is None or failure.cause is Cause.REFUSED):
         return False
     return attempt == 0 or (attempt + 1 < ATTEMPTS_MAX and failure.cause is Cause.UNTRUSTED_CERTIFICATE)
+
+
+def should_forget(error: grpc.RpcError, statuses: Collection[grpc.StatusCode]) -> bool:
+    """Return True if a call has failed with one of ``statuses``. A keepalive timeout also counts as a deadline."""
+    is_interrupted = classify_failure(error.code(), error.details()).cause is Cause.INTERRUPTED
+    return error.code() in statuses or (is_interrupted and grpc.StatusCode.DEADLINE_EXCEEDED in statuses)
 
 
 def _format_target(addresses: Sequence[str]) -> str:

@@ -85,7 +85,7 @@ async def world(free_port: int, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 async def test_call_runs_only_on_the_member_that_it_names_or_under_an_alias(world: World) -> None:
     _, _, caller = [await world.start_member(host) for host in "abc"]
     async with asyncio.timeout(60):
-        while len(caller.members(alive=True)) < 3:  # noqa: ASYNC110 - gossip takes a few rounds
+        while len(caller.members(alive=True)) < 3:
             await asyncio.sleep(0.02)
     world.dns["a.test"] = ADDRESSES["b.test"]
     with pytest.raises(UnreachableError, match="callee") as caught:
