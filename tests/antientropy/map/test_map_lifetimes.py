@@ -52,6 +52,22 @@ if __name__ == "__main__":
     child.join()
     sys.exit(child.exitcode)
 """
+POOL = """
+import multiprocessing, sys
+from antientropy import SharedMap
+from gossiper import GossipConfig, Gossiper
+
+def work(seed):
+    g = Gossiper(GossipConfig.local(seeds=(seed,)))
+    flags = SharedMap(g, "flags")
+    g.start()
+    g.wait_joined()
+    flags.update(dict.fromkeys(map(str, range(10_000)), "v" * 200))
+
+if __name__ == "__main__":
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        pool.map(work, sys.argv[1:])
+"""
 
 
 @pytest.mark.parametrize("first", ["write", "default", "write after a deletion"])
@@ -124,3 +140,12 @@ def test_child_delivers_the_last_writes_of_its_threads(method: str, tmp_path: Pa
         )
         assert (len(flags), b"Traceback" in result.stderr) == (2000, False)
         assert [view.status for view in g.members() if view.endpoint != g.endpoint] == ["shutdown"]
+
+
+@pytest.mark.slow
+def test_worker_of_a_pool_loses_no_write(tmp_path: Path) -> None:
+    (script := tmp_path / "pool.py").write_text(POOL)
+    flags = SharedMap(g := Gossiper(GossipConfig.local()), "flags")
+    with g:
+        subprocess.run([sys.executable, script, g.endpoint], capture_output=True, timeout=90, check=True)
+        assert len(flags) == 10_000

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import multiprocessing.pool
 import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -268,6 +270,70 @@ async def test_stop_waits_for_a_push_in_flight(world: World) -> None:
     await flags.set("queued", 1)
     await world.cluster.stop(world.member)
     assert len(peer.table.values) == 2
+
+
+POOL_WORKER = vars(multiprocessing.pool)["worker"]
+
+
+@pytest.mark.parametrize(
+    ("is_daemon", "target", "is_on_standby", "should_wait"),
+    [
+        (True, POOL_WORKER, False, True),
+        (True, print, True, True),
+        (True, print, False, False),
+        (False, None, True, False),
+    ],
+)
+def test_write_waits_for_all_holders_only_in_a_child_that_will_be_killed(
+    monkeypatch: pytest.MonkeyPatch, target: object, *, is_daemon: bool, is_on_standby: bool, should_wait: bool
+) -> None:
+    process = SimpleNamespace(daemon=is_daemon, _target=target, name="child")
+    monkeypatch.setattr(multiprocessing, "current_process", lambda: process)
+
+    async def scenario() -> None:
+        async with MemoryCluster() as cluster:
+            sibling, parent = Peer(create_table()), Peer(create_table())
+            for peer in sibling, parent:
+                await cluster.start_node(setup=peer.set_up)
+            maps: list[AsyncSharedMap] = []
+            member = await cluster.start_node(setup=lambda member: maps.append(AsyncSharedMap(member, "flags")))
+            await member.stop()
+            await member.start(standby=is_on_standby)
+            await cluster.converged()
+            cluster.network.delay(member.endpoint, parent.member.endpoint, 0.4)
+            await maps[0].set("key", 1)
+            assert ("key" in parent.table.values) == should_wait
+
+    run(scenario())
+
+
+def test_pool_worker_does_not_keep_waiting_for_a_holder_that_hangs(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    process = SimpleNamespace(daemon=True, _target=POOL_WORKER, name="child")
+    monkeypatch.setattr(multiprocessing, "current_process", lambda: process)
+
+    async def scenario(world: World) -> None:
+        peer, flags = await world.start_peer(), await world.start_map()
+        await world.cluster.wait_until(world.is_ready)
+        may_reply = asyncio.Event()
+
+        async def push(*chunks: bytes) -> None:
+            await may_reply.wait()
+            await asyncio.sleep(0.1)
+            peer.table.receive(chunks)
+
+        peer.member.remove_handler("map/flags/push")
+        peer.member.handler("map/flags/push")(push)
+        for number in range(5):
+            await flags.set("key", number)
+        assert world.count("push_failures") == 1
+        may_reply.set()
+        await asyncio.sleep(1)
+        await flags.set("key", "last")
+        assert peer.table.values["key"] == "last"
+
+    in_world(scenario)(tmp_path, caplog)
 
 
 @in_world
