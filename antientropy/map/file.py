@@ -169,3 +169,12 @@ class MapFile:
             raise MapError("storage", f"cannot {action} {self._path}: {error}") from error
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
             raise self._describe_damage(error) from error
+
+
+def copy_rows(source: Path, target: Path, cluster_name: str) -> None:
+    """Merge the rows of ``source``, if it exists, into ``target``. This blocks."""
+    with closing(MapFile(source, cluster_name)) as original, closing(MapFile(target, cluster_name)) as copy:
+        original.open(may_create=False)
+        if original.is_open:
+            copy.open(may_create=True)
+            copy.save(original.read_new_rows())

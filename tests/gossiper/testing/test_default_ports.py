@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from antientropy import SharedMap
 from gossiper import GossipConfig, Gossiper
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 from peerkit.user_directory import open_user_directory
@@ -45,3 +46,28 @@ def test_job_that_a_test_has_run_leaves_no_record_for_the_development_server(mon
             assert ran.wait(60)
     saved = {path.name for path in open_user_directory().glob(f"{name}.*jobs")}
     assert saved == {f"{name}.test-jobs"}
+
+
+def replace_flag(path: Path, value: str) -> object:
+    """Start a member, set a flag, and return its previous value."""
+    flags = SharedMap(member := Gossiper(GossipConfig.local()), "flags", path=path)
+    with member:
+        previous, flags["payments"] = flags.get("payments"), value
+    return previous
+
+
+@pytest.mark.parametrize(
+    ("path", "read_by_test", "read_by_server"),
+    [("data", None, "real"), ("../data", None, "real"), ("{}/shop/data", "real", "real"), ("{}/tmp", "real", "fake")],
+)
+def test_test_does_not_write_to_a_map_file_of_the_project(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, read_by_test: str | None, read_by_server: str
+) -> None:
+    (tmp_path / "shop").mkdir()
+    monkeypatch.chdir(tmp_path / "shop")
+    directory = Path(path.format(tmp_path))
+    replace_flag(directory, "real")
+    with monkeypatch.context() as patch:
+        patch.setenv("PYTEST_VERSION", pytest.__version__)
+        assert [replace_flag(directory, "fake") for _ in range(2)] == [read_by_test, "fake"]
+    assert replace_flag(directory, "") == read_by_server
