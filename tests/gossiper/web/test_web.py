@@ -6,6 +6,7 @@ import asyncio
 import http.client
 import json
 import re
+import socket
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -195,3 +196,28 @@ def test_values_of_applications_are_shown_only_on_loopback(host: str) -> None:
     assert "rack1" in parts["members"]
     shown = {name for name, text in parts.items() if "confidential" in text}
     assert shown == ({"members", "events"} if host == "127.0.0.1" else set())
+
+
+@pytest.mark.parametrize(
+    ("version", "headers", "is_direct"),
+    [
+        ("1.1", "Host: localhost:8080", True),
+        ("1.1", "Host: [::1]", True),
+        ("1.1", "Host: localhost\r\nForwarded: for=unknown", False),
+        ("1.1", "Host: localhost\r\nX-Forwarded-For: 127.0.0.2", False),
+        ("1.1", "Host: localhost\r\nX-Real-IP: 127.0.0.2", False),
+        ("1.1", "Host: localhost\r\nVia: 1.1 proxy", False),
+        ("1.1", "Host: 192.0.2.1", False),
+        ("1.0", "Host: 127.0.0.1", False),
+    ],
+)
+def test_request_through_a_proxy_gets_no_values(version: str, headers: str, *, is_direct: bool) -> None:
+    with (
+        Gossiper("web", listen="127.0.0.1:0", metadata={"database": "confidential"}) as member,
+        closing(WebListener(WebPage(member), "127.0.0.1:0")) as listener,
+        socket.create_connection(("127.0.0.1", int(listener.address.rpartition(":")[2])), TIMEOUT_SECONDS) as client,
+        client.makefile("rb") as lines,
+    ):
+        client.sendall(f"GET /live HTTP/{version}\r\n{headers}\r\n\r\n".encode())
+        members = next(line for line in lines if b"has_values" in line)
+    assert (b"confidential" in members) == is_direct
