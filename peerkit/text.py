@@ -1,6 +1,9 @@
 """Formats numbers for messages, and checks the names and paths that people type."""
 
 import re
+from typing import Final
+
+COMMENT_ERROR: Final = "must not contain a comment, which needs a line of its own"
 
 
 def format_count(count: int, noun: str) -> str:
@@ -16,4 +19,6 @@ def find_typing_error(text: str) -> str:
         return "must not start or end with a blank"
     if re.fullmatch(r"[\"'\u2018-\u201e].*[\"'\u2018-\u201e]", text):
         return "must not be enclosed in quotes"
+    if re.search(r"\s#(\s|$)|\s\s#", text):  # A name may well be "rack #2".
+        return COMMENT_ERROR
     return ""

@@ -19,9 +19,11 @@ from gossiper.seeds import Seeds
 from gossiper_tools.kvstore import KvStoreError
 from gossiper_tools.kvstore.backup import write_backup
 from gossiper_tools.kvstore.config import load_config
-from peerkit.settings import SettingsError
+from peerkit.settings import SettingsError, is_in_isolated_test
+from peerkit.user_directory import StateHomeError, open_user_directory
 
 MISTAKES = {"shop\r": "control", "\ufeffshop": "control", "shop ": "blank", '"shop"': "quotes", "'shop'": "quotes"}
+MISTAKES |= {"shop # staging": "comment", "shop  #staging": "comment"}
 
 
 @pytest.mark.parametrize(("text", "word"), MISTAKES.items())
@@ -33,6 +35,38 @@ def test_variable_with_a_part_of_its_file_is_rejected(
     monkeypatch.setenv(f"GOSSIPER_{name}", text)
     with pytest.raises(ConfigError, match=f"GOSSIPER_{name}: .*({word}|printable)"):
         Gossiper("shop")
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("CLUSTER_NAME", "shop #2"),
+        ("RACK", "# none"),
+        ("METADATA", "role=web #x"),
+        ("SEEDS", "file:seeds # all"),
+        ("SECRET", "hidden # old"),
+    ],
+)
+def test_comment_in_any_variable_is_rejected(name: str, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(f"GOSSIPER_{name}", text)
+    with pytest.raises(ConfigError, match=f"GOSSIPER_{name}: .*comment") as caught:
+        Gossiper("shop")
+    assert "hidden" not in str(caught.value)
+
+
+def test_number_sign_that_starts_no_comment_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPER_METADATA", "color=#fff")
+    monkeypatch.setenv("GOSSIPER_DATACENTER", "dc#1")
+    config = Gossiper("shop", rack="rack #2").config
+    assert (dict(config.metadata), config.datacenter, config.rack) == ({"color": "#fff"}, "dc#1", "rack #2")
+
+
+def test_comment_neither_moves_the_state_nor_ends_isolation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", f"{tmp_path}/state # on the volume")
+    with pytest.raises(StateHomeError, match="comment"):
+        open_user_directory()
+    monkeypatch.setenv("GOSSIPER_ISOLATED", "1 # for CI")
+    assert is_in_isolated_test()
 
 
 @pytest.mark.parametrize(("text", "word"), MISTAKES.items())
