@@ -166,8 +166,8 @@ def test_unreachable_node_exits_with_5(run: Run) -> None:
 
 def test_non_string_values_are_stored_as_json(tmp_path: Path) -> None:
     path = tmp_path / "rows.jsonl"
-    path.write_text('{"key": "a", "value": "text"}\n\n{"key": "b", "value": {"n": 1}}\n{"key": 7, "value": null}\n')
-    assert load(path).rows == {b"a": b"text", b"b": b'{"n":1}', b"7": b"null"}
+    path.write_text('{"key": "a", "value": "text"}\n\n{"key": "b", "value": {"n": 1}}\n{"key": 7, "value": [null]}\n')
+    assert load(path).rows == {b"a": b"text", b"b": b'{"n":1}', b"7": b"[null]"}
 
 
 @pytest.mark.parametrize(
@@ -181,6 +181,7 @@ def test_non_string_values_are_stored_as_json(tmp_path: Path) -> None:
         (b'{"key": "x", "value": "", "deleted": 1}', "true or false, got 1"),
         (b'{"key": "x", "value": "", "Deleted": true}', "must be spelled"),
         (b'{"key": null, "value": ""}', "string or a number, got null"),
+        (b'{"key": "x", "value": null}', "not be null"),
         (b'{"key": "x", "key": "y", "value": ""}', "twice"),
         (b'{"key": "x", "key_base64": "eQ==", "value": ""}', "exactly one"),
         (b'{"key_base64": 1234, "value": ""}', "must be a string"),
