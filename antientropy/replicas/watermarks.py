@@ -30,6 +30,8 @@ class WatermarkStore:
         self._lock = threading.RLock()
         self.is_initialized = False
         """True once :meth:`initialize` has run."""
+        self.is_purge_held: Callable[[], bool] = lambda: False
+        """Returns True while repairs must not start a purge. It is called in any thread."""
         self._ledger = tombstones.RepairLedger()
         self._stale_partitions: set[int] = set()
 
@@ -163,9 +165,9 @@ class WatermarkStore:
         with self._lock:
             before = after = self.read()
             # Without tombstones there is nothing to purge, and no reason to make old backups stale.
-            has_tombstones = self._store.tombstone_count > 0
+            should_purge = self._store.tombstone_count > 0 and not self.is_purge_held()
             for confirmation in confirmations:
-                after = self._ledger.confirm(after, repair, confirmation, purge=has_tombstones)
+                after = self._ledger.confirm(after, repair, confirmation, purge=should_purge)
             self._save(before, after)
 
     def admit(self, peer: Watermarks, partitions: PartitionMask, *, local: str, remote: str) -> None:
