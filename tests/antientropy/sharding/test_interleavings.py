@@ -303,7 +303,7 @@ async def test_slow_scan_of_a_partition_that_is_dropped_meanwhile_is_repeated(cl
 
 @pytest.mark.slow
 @in_cluster
-async def test_write_whose_coordinator_leaves_meanwhile_refers_to_another_node(cluster: ShardedCluster) -> None:
+async def test_write_whose_coordinator_leaves_meanwhile_does_not_invite_a_repetition(cluster: ShardedCluster) -> None:
     cluster.request_timeout_seconds = 600
     key, is_first = await start_pair(cluster), iter([True])
     with Gate(cluster.stores[2], "write", lambda *_: next(is_first, False)) as gate:
@@ -313,7 +313,7 @@ async def test_write_whose_coordinator_leaves_meanwhile_refers_to_another_node(c
         await cluster.wait_until(lambda: cluster.host_id(2) in cluster[1].roster.removed)
         await cluster[2]._exchange.exchange_with([cluster.host_id(1)])
         assert cluster.host_id(2) in cluster[2].roster.removed
-    with fails_with("stopping"):
+    with fails_with("replica_failure"):
         await write
 
 
