@@ -28,5 +28,7 @@ SPECULATIVE_RETRY_SECONDS: Final = 0.1
 RING_MEMBERS_MAX: Final = 256
 #: The maximum number of removed members that a cluster remembers, at 50 bytes each. The oldest are forgotten.
 REMOVED_MEMBERS_MAX: Final = 4_096
-#: The maximum number of imports that a cluster remembers, at 8 bytes each.
+#: The maximum number of entries in the history of imports, at 8 bytes each.
 IMPORTS_MAX: Final = 4_096
+#: How long an unfinished import keeps tombstones from being purged. It may have been abandoned.
+IMPORT_HOLD_SECONDS_MAX: Final = 7 * 86_400

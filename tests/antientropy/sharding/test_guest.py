@@ -6,9 +6,10 @@ import asyncio
 import json
 import socket
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from commands import run_nodetool
@@ -32,6 +33,7 @@ from antientropy import (
 from antientropy.core.fields import encode_field
 from antientropy.core.hashing import token_of
 from antientropy.sharding.coordinator import Coordinator
+from antientropy.sharding.node import ShardedNode
 from gossiper import AsyncGossiper, Gossiper, GossipError, LifecycleError
 from gossiper.testing import MemoryCluster, isolated
 from gossiper.web import WebPage
@@ -191,6 +193,46 @@ def test_import_survives_a_failure_yields_to_writes_and_is_not_repeated() -> Non
         (late,) = await start_shops(cluster, 1, **QUICK_PURGE)
         assert await late.carts.import_rows(scan_async) == 0
         assert await carts.get_many(["old0", "old1", "old1098", "old1099"]) == {"old0": "newer", "old1098": "x"}
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_changed_table_does_not_bring_back_a_purged_key(is_recorded: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (shop,) = await start_shops(cluster, 1, replication_factor=1, **QUICK_PURGE)
+        await asyncio.sleep(100)
+        with nullcontext() if is_recorded else patch.object(ShardedNode, "record_import", AsyncMock()):
+            await shop.carts.import_rows(CARTS.items)
+        await shop.carts.delete("cart1")
+        await wait_for_copies(cluster, [shop], len(CARTS) - 1)
+        assert await shop.carts.import_rows((CARTS | {"cart2": "changed"}).items) == 0
+        assert await shop.carts.import_rows(lambda: [("another", "table")]) == 1
+        assert await shop.carts.get("cart1") is None
+
+
+@pytest.mark.slow
+def test_failed_import_keeps_the_tombstones_until_it_is_repeated() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        (shop,) = await start_shops(cluster, 1, replication_factor=1, **QUICK_PURGE)
+        with pytest.raises(ShardedStoreError, match="second call"):
+            await shop.carts.import_rows([[("cart1", "x")], CARTS.items()].pop)
+        await shop.carts.delete("cart1")
+        await asyncio.sleep(600)
+        assert await shop.carts.import_rows(CARTS.items) == len(CARTS) - 1
+        await wait_for_copies(cluster, [shop], len(CARTS) - 1)
+
+
+@pytest.mark.parametrize(("victim", "action"), [(0, "kill"), (1, "kill"), (2, "kill"), (0, "stop"), (1, "stop")])
+def test_three_ready_members_survive_the_immediate_loss_of_one(victim: int, action: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        shops = await start_shops(cluster, 3)
+        lost = shops.pop(victim)
+        await lost.carts.put("ada", "3 apples")
+        await getattr(cluster, action)(lost.member)
+        assert await asyncio.gather(*(shop.carts.get("ada") for shop in shops)) == ["3 apples"] * 2
+        await shops[0].carts.put("bob", "1 pear")
 
 
 def test_import_yields_to_a_write_that_has_reached_only_one_replica() -> None:
