@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from commands import run_nodetool
-from replicated_dicts import Store, fail, in_cluster, number_rows
+from replicated_dicts import SlowStore, fail, in_cluster, number_rows
 
 from antientropy import ApplicationStore, FixedMembership, RepairService
 from gossiper import AsyncGossiper, GossipConfig
@@ -16,7 +16,7 @@ from gossiper.testing import MemoryCluster
 ENDPOINTS = [f"127.0.0.{number}:7000" for number in (11, 12, 13)]
 
 
-class Replica(Store):
+class Replica(SlowStore):
     endpoints = ENDPOINTS
 
     def attach(self, member: AsyncGossiper) -> None:
@@ -55,6 +55,23 @@ def test_replicas_leave_together_and_the_last_one_alone() -> None:
         await asyncio.gather(a.member.leave(), b.member.leave())
         await c.member.leave()
         assert c.rows == number_rows(5)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_replica_is_not_ready_during_its_last_repair(is_cancelled: bool) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, _ = await start(cluster, 3)
+        b.merge_seconds = 5
+        leave = asyncio.create_task(a.member.leave())
+        await asyncio.sleep(2)
+        assert (leave.done(), "leaving" in (a.member.not_ready_reason() or "")) == (False, True)
+        if is_cancelled:
+            leave.cancel()
+            await cluster.wait_until(lambda: not a.member.not_ready_reason())
+        else:
+            await leave
+            assert b.rows == a.rows
 
 
 def test_leave_logs_a_replica_that_rejects_the_rows(caplog: pytest.LogCaptureFixture) -> None:
