@@ -26,7 +26,7 @@ from antientropy.replicator.replicas import Stores, get_identity, is_up
 from antientropy.replicator.status import SharedStatus
 from antientropy.stores.system_table import MutableSystemTable
 from antientropy.stores.threads import run_blocking
-from gossiper import CallError, EndpointView, EventsMissed, GossipError
+from gossiper import CallError, EndpointView, EventsMissed, GossipError, StateChanged
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
@@ -80,9 +80,11 @@ class Twins:
 
     async def follow_members(self) -> None:
         """Apply the rules until the task is cancelled. The member must have joined."""
-        events = self._member.events()
+        events, keys = self._member.events(), self._stores.label_keys | {self._stores.mark_key, "STATUS"}
         await self._identify()
         async for event in events:
+            if isinstance(event, StateChanged) and keys.isdisjoint(event.keys):
+                continue
             if isinstance(event, EventsMissed) or self._needs_check(getattr(event, "new", None)):
                 await self._identify()
 

@@ -20,9 +20,13 @@ ROW = "order", 1, "paid"
 
 
 class Table(dict[str, str]):
-    """Counts its overwrites, and fails them while it is read-only."""
+    """Counts its reads and overwrites, and fails the latter while it is read-only."""
 
-    write_count, is_read_only = 0, False
+    read_count, write_count, is_read_only = 0, 0, False
+
+    def get(self, key: str) -> str | None:
+        self.read_count += 1
+        return super().get(key)
 
     def __setitem__(self, key: str, value: str) -> None:
         if self.is_read_only:
@@ -162,3 +166,16 @@ def test_table_with_only_setdefault_is_known_by_its_name() -> None:
 def test_usual_tables_can_be_overwritten() -> None:
     tables: list[Any] = [{}, UserDict(), SqlSystemTable(print), MinimalTable({}), None]
     assert list(map(is_mutable, tables)) == [True, True, True, False, False]
+
+
+def test_values_that_a_copy_publishes_cause_no_query() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        await (original := Database("first")).start(cluster)
+        (member,) = await Database("second", original).start(cluster)
+        await asyncio.sleep(30)
+        read_count = original.table.read_count
+        for number in range(5):
+            await member.publish({"load": str(number)})
+            await asyncio.sleep(5)
+        assert original.table.read_count == read_count
