@@ -42,9 +42,9 @@ def move(nodes: Machines, number: int) -> None:
     machine.directory = machine.directory.rename(machine.directory.with_suffix(".moved"))
 
 
-@pytest.mark.parametrize("is_moved", [False, True])
+@pytest.mark.parametrize("event", ["none", "move", "rehearsal"])
 @on_machines
-async def test_restored_directory_serves_no_outdated_read(nodes: Machines, is_moved: bool) -> None:
+async def test_restored_directory_serves_no_outdated_read(nodes: Machines, event: str) -> None:
     await nodes.found()
     await nodes[1].put(KEY, b"Paris")
     await nodes.stop(1, 3)
@@ -53,8 +53,12 @@ async def test_restored_directory_serves_no_outdated_read(nodes: Machines, is_mo
     await nodes[1].put(KEY, b"Lyon")
     await nodes.stop(2, 1)
     restore()
-    if is_moved:
+    if event == "move":
         move(nodes, 1)
+    elif event == "rehearsal":
+        shutil.copytree(nodes.machine(1).directory, nodes.machine(9).directory)
+        await nodes.start(9, host_id=nodes.machine(1).host_id, seeds=("127.0.0.9:7000",))
+        await nodes.stop(9)
     await nodes.start(1, 3)
     await asyncio.sleep(20)
     assert await nodes.get(1, KEY) == Reason.INCOMPLETE
@@ -113,6 +117,6 @@ async def test_only_the_latest_markers_are_kept(nodes: Machines) -> None:
         (path := markers / f"{number}.commit").touch()
         os.utime(path, (number, number))
     await nodes.found(1, replication_factor=1)
-    names = {path.stem for path in markers.iterdir()}
+    names = [path.name.partition(".")[0] for path in markers.iterdir()]
     assert len(names) == backups._DIRECTORY_MARKERS_MAX
     assert nodes.machine(1).host_id in names
