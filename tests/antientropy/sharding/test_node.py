@@ -670,6 +670,10 @@ async def test_member_needs_a_repair_until_all_of_its_partitions_have_had_one(cl
     assert await list_marks(1) == [cluster.endpoint(3)]
     await repair()
     assert await list_marks(1) == []
+    await cluster.kill(1)
+    await cluster.start(1)
+    assert await list_marks(1) == [cluster.endpoint(1)]
+    await repair()
     await cluster[4].decommission()
     assert await list_marks(2) == []
     await cluster.kill(1)
