@@ -7,6 +7,7 @@ import sys
 import threading
 import uuid
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -57,17 +58,17 @@ def replace_flag(path: Path, value: str) -> object:
 
 
 @pytest.mark.parametrize(
-    ("path", "read_by_test", "read_by_server"),
-    [("data", None, "real"), ("../data", None, "real"), ("{}/shop/data", "real", "real"), ("{}/tmp", "real", "fake")],
+    ("path", "read_by_server"), [("data", "real"), ("{project}/data", "real"), ("{tmp_path}/data", "fake")]
 )
 def test_test_does_not_write_to_a_map_file_of_the_project(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, read_by_test: str | None, read_by_server: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, read_by_server: str
 ) -> None:
-    (tmp_path / "shop").mkdir()
-    monkeypatch.chdir(tmp_path / "shop")
-    directory = Path(path.format(tmp_path))
-    replace_flag(directory, "real")
-    with monkeypatch.context() as patch:
+    with TemporaryDirectory() as project, monkeypatch.context() as patch:
+        (tests := Path(project, "tests")).mkdir()
+        patch.chdir(tests)
+        directory = Path(path.format(project=project, tmp_path=tmp_path / "pytest-of-user"))
+        replace_flag(directory, "real")
         patch.setenv("PYTEST_VERSION", pytest.__version__)
-        assert [replace_flag(directory, "fake") for _ in range(2)] == [read_by_test, "fake"]
-    assert replace_flag(directory, "") == read_by_server
+        assert [replace_flag(directory, "fake") for _ in range(2)] == ["real", "fake"]
+        patch.delenv("PYTEST_VERSION")
+        assert replace_flag(directory, "") == read_by_server
