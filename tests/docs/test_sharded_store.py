@@ -9,6 +9,7 @@ import signal
 import sqlite3
 import subprocess
 import sys
+import textwrap
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
@@ -91,8 +92,10 @@ def test_code_of_the_guide_keeps_carts(
     names["ShardedStore"] = partial(antientropy.ShardedStore, replication_factor=1)
     store, _, requests = find_example("sharded-store.md", "SqlRowStore(lambda").partition("\n")
     exec(find_example("sharded-store.md", "CREATE TABLE") if has_functions else store, names)
-    exec(requests, names)
-    assert_output_matches(requests.partition("]))  # ")[2].partition("\n")[0], capsys.readouterr().out, exact=True)
+    listing = textwrap.indent(find_example("sharded-store.md", "carts.scan()"), "    ")
+    exec(f"{requests}\n{listing}", names)
+    documented = requests.partition("]))  # ")[2].partition("\n")[0]
+    assert_output_matches(f"{documented}\nbob 1 pear", capsys.readouterr().out, exact=True)
     with names["rows"] as rows:
         rows.claim("shop")
         assert rows.row_count == 3

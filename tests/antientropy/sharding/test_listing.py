@@ -1,0 +1,96 @@
+"""Tests that an application can list the rows of its sharded store."""
+
+import asyncio
+import tracemalloc
+
+import pytest
+from replicated_dicts import in_cluster
+
+from antientropy import AsyncShardedStore, MemoryRowStore, ShardedStore, ShardedStoreError
+from antientropy.sharding import replica
+from gossiper import Gossiper
+
+CARTS = {f"cart{number}": f"items{number}" for number in range(200)} | {7: 8, b"\xffs": b"", "7": ""}
+
+
+@pytest.fixture(autouse=True)
+def use_small_pages(monkeypatch):
+    monkeypatch.setattr(replica, "PAGE_ROWS_MAX", 10)
+
+
+async def start(cluster, count):
+    stores = {}
+
+    def attach(member):
+        stores[member] = AsyncShardedStore(member, "carts", MemoryRowStore())
+
+    for _ in range(count):
+        await cluster.start_node(setup=attach)
+    for store in stores.values():
+        await store.wait_ready(timeout_seconds=200)
+    return stores
+
+
+@pytest.mark.parametrize("event", ["join", "kill", "leave", "writes"])
+def test_scan_returns_each_key_once(event):
+    @in_cluster
+    async def _(cluster):
+        stores = await start(cluster, 4)
+        (_, carts), *_, (last, _) = stores.items()
+        await carts.write(CARTS | {"gone": "deleted"})
+        await carts.delete("gone")
+        actions = {"join": lambda: start(cluster, 1), "kill": lambda: cluster.kill(last), "leave": last.leave}
+        pairs = []
+        async with asyncio.TaskGroup() as tasks:
+            async for key, value in carts.scan():
+                pairs.append((key, value))
+                if event == "writes":
+                    await carts.put(key, "seen")
+                elif len(pairs) == 15:
+                    tasks.create_task(actions[event]())
+                await asyncio.sleep(0.2)
+        assert (len(pairs), dict(pairs)) == (len(CARTS), CARTS)
+
+
+@pytest.mark.parametrize(("problem", "reason"), [("no quorum", "not_enough_replicas"), ("stop", "stopping")])
+def test_scan_that_cannot_finish_raises_an_error(problem, reason):
+    @in_cluster
+    async def _(cluster):
+        stores = await start(cluster, 3)
+        first, *others = stores
+        await stores[first].write(CARTS)
+        await anext(pairs := stores[first].scan())
+        for member in others if problem == "no quorum" else [first]:
+            await cluster.stop(member)
+        await asyncio.sleep(5)
+        with pytest.raises(ShardedStoreError) as raised:
+            [pair async for pair in pairs]
+        assert raised.value.reason == reason
+
+
+def create_lone_store(cluster_name):
+    g = Gossiper(cluster_name, listen="127.0.0.1:0")
+    return g, ShardedStore(g, "carts", MemoryRowStore(), replication_factor=1)
+
+
+def test_blocking_scan_moves_a_store_into_another_cluster():
+    (old_member, old), (new_member, new) = map(create_lone_store, ("old", "new"))
+    with old_member, new_member:
+        old.write(CARTS)
+        assert next(old.scan()) in CARTS.items()
+        assert new.import_rows(old.scan) == len(CARTS)
+        assert dict(new.scan()) == CARTS
+
+
+def test_blocking_scan_holds_few_large_values_at_a_time():
+    g, carts = create_lone_store("shop")
+    with g:
+        for number in range(100):
+            carts.put(number, "x" * 500_000)
+        tracemalloc.start()
+        try:
+            count = sum(1 for _ in carts.scan())
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert (count, peak_bytes < 20_000_000) == (100, True)
