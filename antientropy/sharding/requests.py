@@ -1,21 +1,55 @@
-"""Counts the requests of an application or a client, and turns them away once the node has stopped serving."""
+"""Checks and counts the requests of an application or a client, and turns them away once the node stops serving."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
 from prometheus_client import Histogram
 
+from antientropy.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from antientropy.sharding.errors import Reason, RequestError
+from antientropy.sharding.limits import KEYS_PER_REQUEST_MAX, REQUEST_BYTES_MAX
 from antientropy.sharding.metrics import TEXTS
 from peerkit.metrics import Metrics
 
 #: The upper bounds of the histogram of requests. The last is above the default timeout.
 _DURATION_BUCKETS_SECONDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
+
+
+def check_bytes(name: str, data: object, bytes_min: int, bytes_max: int) -> None:
+    """Raise ``RequestError`` unless the key or value ``data`` has the right type and size."""
+    if not isinstance(data, bytes):
+        raise RequestError(f"a {name} must be bytes, got {type(data).__name__}", Reason.INVALID_REQUEST)
+    if not bytes_min <= len(data) <= bytes_max:
+        raise RequestError(
+            f"a {name} must have {bytes_min} to {bytes_max} bytes, got {len(data)}", Reason.INVALID_REQUEST
+        )
+
+
+def check_keys(keys: Collection[bytes]) -> None:
+    """Raise ``RequestError`` if the keys of a request exceed a limit."""
+    if len(keys) > KEYS_PER_REQUEST_MAX:
+        message = f"a request may have {KEYS_PER_REQUEST_MAX} keys, got {len(keys)}; send smaller batches"
+        raise RequestError(message, Reason.INVALID_REQUEST)
+    for key in keys:
+        check_bytes("key", key, 1, KEY_BYTES_MAX)
+
+
+def check_changes(changes: Mapping[bytes, bytes | None]) -> None:
+    """Raise ``RequestError`` if a write exceeds a limit."""
+    check_keys(changes)
+    size_bytes = 0
+    for key, value in changes.items():
+        if value is not None:
+            check_bytes("value", value, 0, VALUE_BYTES_MAX)
+        size_bytes += len(key) + len(value or b"")
+    if size_bytes > REQUEST_BYTES_MAX:
+        message = f"a write may have {REQUEST_BYTES_MAX} bytes, got {size_bytes}; send smaller batches"
+        raise RequestError(message, Reason.INVALID_REQUEST)
 
 
 class Requests:
