@@ -4,24 +4,30 @@ import signal
 import sqlite3
 import sys
 from contextlib import suppress
+from functools import partial
 
 from antientropy import ShardedStore, ShardedStoreError, SqlRowStore
 from gossiper import Gossiper, GossipError
 
 path, port = sys.argv[1:] if len(sys.argv) == 3 else sys.exit("usage: python sharded_store.py FILE PORT")
-
-rows = SqlRowStore(lambda: sqlite3.connect(path), "carts")
 g = Gossiper("shop", listen=f"127.0.0.1:{port}", seeds=["127.0.0.1:7000", "127.0.0.1:7001"])
-carts = ShardedStore(g, "carts", rows)
+carts = ShardedStore(g, "carts", SqlRowStore(lambda: sqlite3.connect(path), "carts"), updates=True)
+
+
+def add(item: str, items: str | None) -> str:
+    return f"{items}, {item}" if items else item
+
 
 signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop as after Ctrl-C.
 with suppress(KeyboardInterrupt), g:
     print(f"serving {path} at {g.endpoint}", flush=True)
     for line in sys.stdin:
         try:
-            match line.split(maxsplit=2):
+            match line.strip().split(maxsplit=2):
                 case ["put", name, items]:
-                    carts.put(name, items.strip())
+                    carts.put(name, items)
+                case ["add", name, item]:
+                    carts.update(name, partial(add, item))  # No concurrent item is lost.
                 case ["get", name]:
                     print(carts.get(name), flush=True)
                 case ["delete", name]:
@@ -30,6 +36,6 @@ with suppress(KeyboardInterrupt), g:
                     g.leave()
                     break
                 case _:
-                    print("commands: put NAME ITEMS, get NAME, delete NAME, leave", flush=True)
+                    print("commands: add NAME ITEM, put NAME ITEMS, get NAME, delete NAME, leave", flush=True)
         except (ShardedStoreError, GossipError) as error:
             print(f"error: {error}", flush=True)

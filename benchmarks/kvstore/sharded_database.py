@@ -62,7 +62,8 @@ def serve_sqlite(pipe: Connection, directory: Path, config: GossipConfig, factor
     store = ShardedStore(gossiper, "rows", rows, replication_factor=factor, schedule=_NO_REPAIRS)
 
     async def wait_for_tree(_member: AsyncGossiper) -> None:
-        node = await store._store._guest.get_node(None)  # noqa: SLF001 - readiness does not wait for the hash tree
+        await (guest := store._store._guest).get_node(None)  # noqa: SLF001 - readiness does not wait for the hash tree
+        node = guest._node  # noqa: SLF001 - as above
         await node.repair_service.describe(node.keyspace)
 
     started_at = time.process_time()

@@ -56,12 +56,14 @@ class Cluster:
         member = self.members[number]
         print(f"{before}get {name}\nhelp", file=member.stdin, flush=True)
         return str(
-            [*iter(member.stdout.readline, "commands: put NAME ITEMS, get NAME, delete NAME, leave\n")][-1].strip()
+            [*iter(member.stdout.readline, "commands: add NAME ITEM, put NAME ITEMS, get NAME, delete NAME, leave\n")][
+                -1
+            ].strip()
         )
 
     def read_items(self, number: int) -> list[str]:
         with closing(sqlite3.connect(self.directory / f"{number}.db")) as db:
-            return [items for (items,) in db.execute("SELECT value FROM carts")]
+            return [items for (items,) in db.execute("SELECT value FROM carts WHERE value IS NOT NULL")]
 
     def run_nodetool(self, command: str) -> str:
         result = call_nodetool("-h", self.host, *command.split())
@@ -77,7 +79,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def test_example_is_short() -> None:
-    assert len(SOURCE.splitlines()) <= 60
+    assert len(SOURCE.splitlines()) <= 40
 
 
 @pytest.mark.slow
@@ -119,6 +121,8 @@ def test_rows_survive_the_steps_of_the_guide(cluster: Cluster, eventually: Calla
 
     for number in range(3):
         cluster.start(number)
+    write_all("2 figs")
+    assert cluster.get(1, NAMES[0], f"add {NAMES[0]} 1 pear\n") == "2 figs, 1 pear"
     write_all("3 apples")
     cluster.start(3)
     wait_for_three_copies("3 apples")
