@@ -4,7 +4,6 @@ import signal
 import sqlite3
 import sys
 from contextlib import suppress
-from functools import partial
 
 from antientropy import ShardedStore, ShardedStoreError, SqlRowStore
 from gossiper import Gossiper, GossipError
@@ -12,11 +11,6 @@ from gossiper import Gossiper, GossipError
 path, port = sys.argv[1:] if len(sys.argv) == 3 else sys.exit("usage: python sharded_store.py FILE PORT")
 g = Gossiper("shop", listen=f"127.0.0.1:{port}", seeds=["127.0.0.1:7000", "127.0.0.1:7001"])
 carts = ShardedStore(g, "carts", SqlRowStore(lambda: sqlite3.connect(path), "carts"), updates=True)
-
-
-def add(item: str, items: str | None) -> str:
-    return f"{items}, {item}" if items else item
-
 
 signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop as after Ctrl-C.
 with suppress(KeyboardInterrupt), g:
@@ -26,8 +20,8 @@ with suppress(KeyboardInterrupt), g:
             match line.strip().split(maxsplit=2):
                 case ["put", name, items]:
                     carts.put(name, items)
-                case ["add", name, item]:
-                    carts.update(name, partial(add, item))  # No concurrent item is lost.
+                case ["add", name, item]:  # Unlike a get and a put, an update loses no concurrent item.
+                    carts.update(name, lambda items, item=item: f"{items}, {item}" if items else item)
                 case ["get", name]:
                     print(carts.get(name), flush=True)
                 case ["delete", name]:

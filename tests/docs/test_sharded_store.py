@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import shutil
@@ -15,6 +16,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from commands import call_nodetool
@@ -102,6 +104,26 @@ def test_code_of_the_guide_keeps_carts(
         rows.claim("shop")
         assert rows.row_count == 3
         assert rows.drop_range(antientropy.TokenRange.full()) == 3
+
+
+def test_recipes_for_updates() -> None:
+    g, clock = Gossiper("shop", listen="127.0.0.1:0"), Mock()
+    names: dict[str, Any] = {"g": g, "rows": antientropy.MemoryRowStore(), "json": json, "time": clock}
+    names["ShardedStore"] = partial(antientropy.ShardedStore, replication_factor=1)
+    for word in ("updates=True", "request_id", "remove_expired"):
+        exec(find_example("sharded-store.md", word), names)
+    carts = names["sessions"] = names["carts"]
+    with g:
+        assert carts.update("ada", lambda _: None) is None
+        for item, request_id in (("tea", "a"), ("tea", "a"), ("jam", "b")):
+            names["add_once"]("bob", item, request_id)
+        assert json.loads(carts.get("bob"))[0] == ["tea", "jam"]
+        carts.write({"bob": None, "old": 900, "live": 1_100, "renewed": 1_100})
+        clock.time.return_value = 1_000
+        assert [*map(names["renew"], ("old", "renewed", "logged out"))] == [None, 2_800, None]
+        clock.time.return_value = 2_000
+        names["remove_expired"](None)
+        assert dict(carts.scan()) == {"renewed": 2_800}
 
 
 @pytest.mark.slow

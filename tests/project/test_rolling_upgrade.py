@@ -474,7 +474,16 @@ def test_sharded_store_is_upgraded_grown_and_rolled_back(
     assert newcomer.call("read_table")
 
     restart(nodes[0], old)
+    assert "upgrade" in nodes[1].call("append", "cart", "tea")
     check_logs(nodes)
+
+    restart(nodes[0], new)
+    assert nodes[1].call("append", "cart", "tea") == "tea"
+    nodes[0].send_command("stop")
+    assert nodes[0].wait(WAIT_SECONDS_MAX) == 0
+    start(nodes[0], old)
+    wait_until(lambda: "has used update()" in nodes[0].log_path.read_text(), "it is not refused", WAIT_SECONDS_MAX)
+    assert nodes[2].call("append", "cart", ", jam") == "tea, jam"
 
 
 # -- kvstore ---------------------------------------------------------------------------------------------------------

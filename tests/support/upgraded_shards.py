@@ -42,7 +42,8 @@ class Shard:
             system_table=open_system_table(self._path),
         )
         self.member = Gossiper("upgrade", listen=endpoint, seeds=tuple(seeds), data_dir=directory / "data")
-        self._store = ShardedStore(self.member, "kv", rows)
+        options = {"updates": True} if hasattr(ShardedStore, "update") else {}
+        self._store = ShardedStore(self.member, "kv", rows, **options)
 
     def _query(self, statement: str, parameters: Sequence[Any] = ()) -> list[Any]:
         with closing(sqlite3.connect(self._path, timeout=30)) as database:
@@ -54,6 +55,13 @@ class Shard:
 
     def write(self, values: dict[str, str], deleted_keys: list[str]) -> None:
         self._store.write(values | dict.fromkeys(deleted_keys))
+
+    def append(self, key: str, text: str) -> str:
+        """Return the new value, or the error."""
+        try:
+            return str(self._store.update(key, lambda value: (value or "") + text))
+        except antientropy.ShardedStoreError as error:
+            return str(error)
 
     def read(self, keys: list[str]) -> dict[str, str]:
         return self._store.get_many(keys)

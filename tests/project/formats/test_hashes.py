@@ -7,6 +7,8 @@ from format_samples import ROWS, check_values
 from state_driver import A, B, C, D, StateDriver, build_tombstone
 
 from antientropy.core import hashing
+from antientropy.core.fields import encode_field
+from antientropy.sharding.core.ballots import find_promise_key
 from gossiper.coordination.owners import Candidates
 from peerkit.port_ranges import choose_ports
 
@@ -59,3 +61,9 @@ def test_owners_of_keys_and_monitors_of_members() -> None:
 def test_default_ports() -> None:
     """Members without addresses, and ``nodetool --cluster``, find each other on these ports."""
     check_hashes("default_ports", {f"shop.{user_id}": str(choose_ports("shop", user_id)) for user_id in (0, 1000)})
+
+
+def test_keys_of_promises() -> None:
+    """A member that looked for a promise under another key would lose updates."""
+    keys = {"str": "Zürich", "int": 7, "bytes": b"\x00"}
+    check_hashes("promise_keys", {name: find_promise_key(encode_field(key)).hex() for name, key in keys.items()})
