@@ -20,6 +20,7 @@ from tests.simulation.run import run_seed
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Number of consecutive seeds.")
 @click.option("--store", is_flag=True, help="Check the requests to a sharded store whose nodes join, leave and fail.")
 @click.option("--database", is_flag=True, help="With --store, keep the rows in a database whose functions fail.")
+@click.option("--updates/--no-updates", default=None, help="With --store, update keys. By default, half the seeds do.")
 @click.option("--leaders", is_flag=True, help="Check leadership against a store that keeps the highest token.")
 @click.option("--schedules", is_flag=True, help="Count the starts and completions of a periodic job in each period.")
 @click.option("--map", is_flag=True, help="Check the convergence, durability and deletions of a shared map.")
@@ -44,6 +45,8 @@ def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
         raise click.UsageError("--schedules, --map, --replicator and --ring cannot be combined with --nodes")
     if settings["database"] and not settings["store"]:
         raise click.UsageError("--database requires --store")
+    if settings["updates"] and not settings["store"]:
+        raise click.UsageError("--updates requires --store")
     if settings["seconds"] is None:
         settings["seconds"] = JOB_SECONDS if settings["schedules"] else STORE_SECONDS if settings["store"] else SECONDS
     options = [Options(seed=seed, **settings) for seed in range(first_seed, first_seed + count)]

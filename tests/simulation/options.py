@@ -40,6 +40,8 @@ class Options:
     """Whether to run sharded nodes and their clients instead of standalone gossipers."""
     database: bool = False
     """Whether the sharded nodes keep their rows in an ``ApplicationRowStore``."""
+    updates: bool | None = None
+    """Whether the clients of the store also update keys, or None to derive that from the seed."""
     leaders: bool = False
     """Whether to check leadership instead of the convergence of states."""
     schedules: bool = False
@@ -63,6 +65,8 @@ class Options:
         arguments += ["--store"] * self.store + ["--schedules"] * self.schedules + ["--replicator"] * self.replicator
         arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload + ["--map"] * self.map
         arguments += ["--database"] * self.database
+        if self.updates is not None:
+            arguments.append("--updates" if self.updates else "--no-updates")
         arguments += ["--ring"] * self.ring + ([] if self.nodes is None else ["--nodes", str(self.nodes)])
         return shlex.join([*arguments, "--seconds", f"{self.seconds:.17g}"])
 

@@ -43,6 +43,13 @@ GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203
 STORE_SEEDS = (*range(8), 28, 8910036)
 #: These run until each fault of a database has occurred. The later ones stand in if a change alters the first runs.
 DATABASE_SEEDS = (1, 2, 25, 27, 37, 12, 8, 41, 40, 51, 14, 0, 11, *range(42, 51))
+UPDATE_COUNTS = {
+    "updates",
+    "updates aborted",
+    "updates with an unknown outcome",
+    "updates without an effect",
+    "promises purged",
+}
 #: The first of these seeds recycles members, and the others inject faults.
 #: In 881045, the only seed is replaced while another node knows no peer.
 LEADER_SEEDS = (0, 18, 129, 925, 881045)
@@ -79,6 +86,7 @@ def test_store_is_linearizable_and_comes_to_rest() -> None:
         covered.update(name for name, count in counts.items() if count)
     assert covered >= {"writes", "reads", "requests that had to succeed", "rows dropped", "tombstones purged"}
     assert covered >= {"shared sessions", "seeds with several data centers"}
+    assert covered >= UPDATE_COUNTS | {"updates after a late start"}
 
 
 @pytest.mark.slow
@@ -86,7 +94,7 @@ def test_store_in_a_failing_database_is_linearizable_and_comes_to_rest() -> None
     missing = {"writes", "reads", "requests that had to succeed", "scans of a backup", "crashes before save"}
     missing |= {"failures before table write", "failures after table write"}
     missing |= {"outside edits", "restarts with a changed table", "lost commits", "rows restored", "rows undone"}
-    missing |= {"converted keys", "converted values", "checks of a broken table"}
+    missing |= {"converted keys", "converted values", "checks of a broken table", *UPDATE_COUNTS}
     for name in ("scan", "get", "save", "drop"):
         missing |= {f"failures {moment} {name}" for moment in ("before", "within", "after")}
     for seed in DATABASE_SEEDS:

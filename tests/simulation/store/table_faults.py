@@ -4,7 +4,8 @@ The damage stays within what the store promises: one table is damaged at a time,
 
 bad_row_blamed_wrongly
     In a healthy cluster, a row that a column refuses or converts fails with ``row_rejected``, and no member becomes
-    unready. It is not in the history, so no read may return it.
+    unready. It is not in the history, so no read may return it. A write that runs as an update fails with
+    ``outcome_unknown`` instead. It is in the history, because the next update of its round may read and replace it.
 broken_table_ready
     A member whose table has refused to save its own rows is not ready.
 not_restored
@@ -19,10 +20,13 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import Final
 
+from antientropy.sharding.core.ballots import find_promise_key
 from antientropy.sharding.core.roster import PartitionState
 from antientropy.sharding.errors import RequestError
+from gossiper.testing.virtual_loop import get_running_virtual_loop
 from tests.simulation.process import KilledError
 from tests.simulation.store.database import CONVERTED_VALUE, REFUSED_VALUE, to_fields
+from tests.simulation.store.history import Operation
 from tests.simulation.store.machine import StoreMachine
 from tests.simulation.store.world import StoreWorld
 from tests.simulation.violation import Violation
@@ -44,6 +48,8 @@ async def bad_row(world: StoreWorld, machine: StoreMachine, rng: Random, _second
     long_key = max(rng.sample(world.keys, len(world.keys)), key=len) + b"x"
     changes = rng.choice([{key: CONVERTED_VALUE}, {key: REFUSED_VALUE}, {long_key: b"under a shortened key"}])
     healthy_since, was_failing = world.healthy_since if node.roster.created_at else None, _list_failing(world)
+    history = world.histories[key] if world.updates and key in changes else []
+    history.append(operation := Operation(True, changes.get(key), get_running_virtual_loop().elapsed_seconds))
     try:
         await process.run(node.write(changes))
     except KilledError:
@@ -52,11 +58,16 @@ async def bad_row(world: StoreWorld, machine: StoreMachine, rng: Random, _second
         reason = error.reason
     else:
         return  # A concurrent write has replaced it before any table saw it.
+    expected_reasons = {"row_rejected", "stopping"}
+    if reason != "outcome_unknown":
+        history.remove(operation)
+    elif key in changes and any(find_promise_key(key) in each.disk.received for each in world.hosts):
+        expected_reasons.add(reason)
     world.counts[f"bad rows that failed with {reason}"] += 1
     await world.hold_fault(_REPORT_SECONDS)
     if healthy_since is not None and healthy_since == world.healthy_since:
         failing = sorted(each.endpoint for each in _list_failing(world) - was_failing)
-        if failing or reason not in {"row_rejected", "stopping"}:
+        if failing or reason not in expected_reasons:
             raise Violation("bad_row_blamed_wrongly", f"{changes} failed with {reason}, and {failing} are not ready")
 
 
