@@ -36,7 +36,7 @@ from antientropy.core.fields import decode_field, encode_field
 from antientropy.core.hashing import token_of
 from antientropy.core.tokens import PARTITION_SHIFT
 
-#: The time after which a turn passes on, because its member may have crashed. Most turns take milliseconds.
+#: The time after which a turn passes on, unless its member asks again. That member may have crashed.
 TURN_SECONDS: Final = 2.0
 #: The number of random steps of a ballot. The largest is a sixteenth of a millisecond, so versions stay near the clock.
 STEP_COUNT: Final = 1_024
@@ -48,10 +48,18 @@ _ENDINGS: Final = [b"%x" % number for number in range(2_048)]
 def find_promise_key(key: bytes) -> bytes:
     """Return the key of the promise of ``key``, which is stored data. It is text unless ``key`` is ``bytes``."""
     token = token_of(key)
-    name = f"~{token:016x}"
-    prefix = name.encode() if isinstance(decode_field(key), bytes) else encode_field(name)
+    prefix = _encode_like(key, f"~{token:016x}")
     endings = chain(_ENDINGS, (b"%x" % number for number in count(len(_ENDINGS))))
     return next(prefix + each for each in endings if not (token_of(prefix + each) ^ token) >> PARTITION_SHIFT)
+
+
+def find_probe_key(key: bytes) -> bytes:
+    """Return a key that is as long as any of a promise, to test whether the column of ``key`` can hold one."""
+    return _encode_like(key, "~" + "f" * 20)
+
+
+def _encode_like(key: bytes, name: str) -> bytes:
+    return name.encode() if isinstance(decode_field(key), bytes) else encode_field(name)
 
 
 def is_promise_key(key: bytes) -> bool:

@@ -73,6 +73,10 @@ class Gate:
 
     def __init__(self, shop, step):
         self.reached, self.opened, coordinator = asyncio.Event(), asyncio.Event(), shop.node._coordinator
+        ask_for_turn = coordinator.ask_for_turn
+
+        async def ask_unless_paused(*arguments):
+            return (self.reached.is_set() and not self.opened.is_set()) or await ask_for_turn(*arguments)
 
         async def wait_and_run(*arguments, **options):
             delattr(coordinator, step)
@@ -82,6 +86,7 @@ class Gate:
             return await getattr(coordinator, step)(*fresh, **options)
 
         setattr(coordinator, step, wait_and_run)
+        coordinator.ask_for_turn = ask_unless_paused
 
 
 async def run_until(gate, request):
@@ -166,18 +171,32 @@ def test_idle_queues_are_forgotten():
         assert len(shop.node._updater._queues) < 100
 
 
-def test_function_that_waits_for_its_own_key_or_is_cancelled_fails_alone():
+def test_slow_functions_keep_their_turn():
+    async def increment_slowly(number):
+        await asyncio.sleep(0.04)
+        return increment(number)
+
+    @in_cluster
+    async def _(cluster):
+        shops = await start(cluster, 3)
+        updates = [shops[number % 3].carts.update("count", increment_slowly) for number in range(180)]
+        assert sorted(await asyncio.gather(*updates)) == list(range(1, 181))
+
+
+@pytest.mark.parametrize("error", [asyncio.CancelledError, BaseException])
+def test_function_that_waits_for_its_own_key_or_is_cancelled_ends_its_round(error):
     async def cancel(_):
-        raise asyncio.CancelledError
+        raise error
 
     @in_cluster
     async def _(cluster):
         (shop,) = await start(cluster, 1, replication_factor=1)
-        functions = increment, lambda _: shop.carts.get("count"), cancel, increment
-        first, waiting, cancelled, last = await asyncio.gather(
+        functions = cancel, increment, lambda _: shop.carts.get("count"), increment
+        cancelled, second, waiting, last = await asyncio.gather(
             *(attempt(shop.carts.update("count", each)) for each in functions), return_exceptions=True
         )
-        assert (first, waiting, type(cancelled), last) == (1, "write_timeout", RuntimeError, 2)
+        assert (type(cancelled), second, waiting, last) == (RuntimeError, 1, "write_timeout", "overloaded")
+        assert await shop.carts.get("count") == 1
 
 
 def test_blocking_functions_see_the_context_of_their_own_caller_and_may_use_the_store():

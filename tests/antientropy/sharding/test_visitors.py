@@ -10,6 +10,7 @@ from replicated_dicts import in_cluster
 
 from antientropy import AsyncShardedStore, RepairConfig, SchedulerSettings, ShardedStoreError
 from antientropy.repair.rpc.transport import CallError
+from antientropy.sharding.core.roster import Roster
 
 CARTS = {f"cart{number}": f"items{number}" for number in range(40)}
 QUICK_PURGE = {"config": RepairConfig(propagation_delay_seconds=5), "schedule": SchedulerSettings(period_seconds=30)}
@@ -159,6 +160,18 @@ def test_visitor_follows_a_cluster_that_is_founded_again():
         await asyncio.sleep(10)
         await visitor.carts.put("bob", "new")
         assert await shops[0].carts.get_many(["ada", "bob"]) == {"bob": "new"}
+
+
+def test_visitor_carries_no_removal_from_one_member_to_another():
+    @in_cluster
+    async def _(cluster):
+        first, *_ = await start(cluster, 3)
+        await (visitor := await start_visitor(cluster)).carts.put("ada", 1)
+        copy = visitor.carts._guest._visitor._copy
+        copy.roster = copy.roster.merge(Roster(removed={first.member.host_id: 2**40}))  # As from a rival side.
+        assert await visitor.carts.get("ada") == 1
+        await asyncio.sleep(10)
+        assert (first.member.not_ready_reason(), len(first.owners), len(copy.roster.members)) == ("", 3, 3)
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
