@@ -12,6 +12,11 @@ path, port = sys.argv[1:] if len(sys.argv) == 3 else sys.exit("usage: python sha
 g = Gossiper("shop", listen=f"127.0.0.1:{port}", seeds=["127.0.0.1:7000", "127.0.0.1:7001"])
 carts = ShardedStore(g, "carts", SqlRowStore(lambda: sqlite3.connect(path), "carts"), updates=True)
 
+
+def add(name: str, item: str) -> None:
+    carts.update(name, lambda items: f"{items}, {item}" if items else item)  # This loses no concurrent item.
+
+
 signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop as after Ctrl-C.
 with suppress(KeyboardInterrupt), g:
     print(f"serving {path} at {g.endpoint}", flush=True)
@@ -20,8 +25,8 @@ with suppress(KeyboardInterrupt), g:
             match line.strip().split(maxsplit=2):
                 case ["put", name, items]:
                     carts.put(name, items)
-                case ["add", name, item]:  # Unlike a get and a put, an update loses no concurrent item.
-                    carts.update(name, lambda items, item=item: f"{items}, {item}" if items else item)
+                case ["add", name, item]:
+                    add(name, item)
                 case ["get", name]:
                     print(carts.get(name), flush=True)
                 case ["delete", name]:
