@@ -13,6 +13,8 @@ from queue import SimpleQueue
 from typing import Any, Self
 from unittest.mock import patch
 
+from peerkit.tasks import DaemonPool
+
 #: The time after which a thread that has not finished is taken to wait for a lock. On a slow machine, a test may then
 #: miss a defect, but it never fails without one.
 _BLOCKED_SECONDS = 0.1
@@ -83,7 +85,7 @@ class Gate:
         self._pauses = SimpleQueue[threading.Event | None]()
         """An item whenever the running job stops: the event for which it waits, or None if it has finished."""
         self._held: deque[asyncio.Event] = deque()
-        self._executor_locks: dict[Executor, asyncio.Lock] = {}
+        self._executor_locks: dict[Executor | None, asyncio.Lock] = {}
 
     def __enter__(self) -> Self:
         self._patches.enter_context(patch.object(self._owner, self._method, self._call))
@@ -117,7 +119,8 @@ class Gate:
         return asyncio.shield(self._run_job(executor, partial(function, *arguments)))
 
     async def _run_job(self, executor: Executor | None, job: Callable[[], Any]) -> Any:
-        async with asyncio.Lock() if executor is None else self._executor_locks.setdefault(executor, asyncio.Lock()):
+        has_many_threads = executor is None or isinstance(executor, DaemonPool)
+        async with asyncio.Lock() if has_many_threads else self._executor_locks.setdefault(executor, asyncio.Lock()):
             outcome = _start_thread(job)
             outcome.add_done_callback(lambda _: self._pauses.put(None))
             while (resumed := self._pauses.get(timeout=_WAIT_SECONDS_MAX)) is not None:
