@@ -65,7 +65,7 @@ class Cluster:
 
     def read_items(self, number: int) -> list[str]:
         with closing(sqlite3.connect(self.directory / f"{number}.db")) as db:
-            return [items for (items,) in db.execute("SELECT value FROM carts WHERE value IS NOT NULL")]
+            return [items for (items,) in db.execute("SELECT value FROM carts")]
 
     def run_nodetool(self, command: str) -> str:
         result = call_nodetool("-h", self.host, *command.split())
@@ -143,8 +143,6 @@ def test_rows_survive_the_steps_of_the_guide(cluster: Cluster, eventually: Calla
 
     for number in range(3):
         cluster.start(number)
-    write_all("2 figs")
-    assert cluster.get(1, NAMES[0], f"add {NAMES[0]} 1 pear\n") == "2 figs, 1 pear"
     write_all("3 apples")
     cluster.start(3)
     wait_for_three_copies("3 apples")
@@ -174,6 +172,8 @@ def test_rows_survive_the_steps_of_the_guide(cluster: Cluster, eventually: Calla
     assert_output_matches(documented, cluster.run_nodetool("-p 7003 decommission"))
     assert "repeat the request" in cluster.get(3, NAMES[0])
     wait_for_three_copies("1 pear", 3)
+    # This comes last, because the purge of a promise can make the backup stale.
+    assert cluster.get(1, NAMES[0], f"add {NAMES[0]} 2 figs\n") == "1 pear, 2 figs"
 
     for number, stop_signal in enumerate((signal.SIGINT, signal.SIGTERM)):
         cluster.members[number].send_signal(stop_signal)
