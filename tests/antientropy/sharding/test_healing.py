@@ -459,7 +459,9 @@ def test_member_whose_table_fails_is_not_ready_and_recovers_by_itself(trouble):
         await wait_whole(cluster, shops)
 
 
-@pytest.mark.parametrize("change", ["recreated with a required column", "has another type of values", "is mended"])
+@pytest.mark.parametrize(
+    "change", ["recreated with a required column", "has another type of values", "is fixed by hand"]
+)
 def test_member_that_cannot_restore_its_table_is_not_ready(change):
     @in_cluster
     async def _(cluster):
@@ -470,11 +472,11 @@ def test_member_that_cannot_restore_its_table_is_not_ready(change):
             database.save([*database.rows.values()])
         else:
             database.rows, database.save = {}, fail
-        values = CARTS if change == "is mended" else CARTS | {"new": "cart"}
-        await (last.carts.get("cart1") if change == "is mended" else first.carts.put("new", "cart"))
+        values = CARTS if change == "is fixed by hand" else CARTS | {"new": "cart"}
+        await (last.carts.get("cart1") if change == "is fixed by hand" else first.carts.put("new", "cart"))
         await cluster.wait_until(lambda: "failing" in last.reason, timeout_seconds=15)
         del database.save
-        if change == "is mended":  # No write follows.
+        if change == "is fixed by hand":  # No write follows.
             database.rows = good_rows
         await wait_whole(cluster, shops, values, seconds=90)
 
