@@ -60,7 +60,8 @@ def test_scan_that_cannot_finish_raises_an_error(problem, reason):
         first, *others = stores
         await stores[first].write(CARTS)
         await anext(pairs := stores[first].scan())
-        for member in others if problem == "no quorum" else [first]:
+        stopped = others if problem == "no quorum" else [first]
+        for member in stopped:
             await cluster.stop(member)
         await asyncio.sleep(5)
         with pytest.raises(ShardedStoreError) as raised:
