@@ -2,7 +2,7 @@
 // A browser has only six connections to a server, so all tabs share one stream. The tab that has connected last passes
 // its events on, and the others close their own streams.
 
-const SILENCE_MS_MAX = 7000, RECONNECT_MS = 1000, TAKEOVER_MS_MAX = 300;
+const SILENCE_MS_MAX = 7000, FOLLOWER_SILENCE_MS_MAX = 3000, RECONNECT_MS = 1000, TAKEOVER_MS_MAX = 300;
 const otherTabs = new BroadcastChannel(`status page ${BASE}`);
 // The ID of the stream that this tab follows, or 0. Only the tab that has opened that stream has an event source.
 let streamId = 0, eventSource = null, timer = null, offsetMin = Infinity;
@@ -42,7 +42,9 @@ const HANDLERS = {
     // On a slow link, ticks keep arriving but fall behind. Their delay counts as silence.
     const offset = performance.now() - 1000 * tick.time;
     offsetMin = Math.min(offsetMin, offset);
-    schedule(handleSilence, SILENCE_MS_MAX - (offset - offsetMin));
+    if (eventSource) schedule(handleSilence, SILENCE_MS_MAX - (offset - offsetMin));
+    // The tab with the stream may have been closed while it was busy. Only a new stream shows whether the node is silent.
+    else schedule(() => disconnect(""), FOLLOWER_SILENCE_MS_MAX);
     showTick(tick);
   },
 };

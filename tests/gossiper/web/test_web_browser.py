@@ -221,13 +221,16 @@ def test_page_beyond_the_limit_says_so_and_connects_later(site: Site) -> None:
     expect_current(page)
 
 
-def test_seven_tabs_stay_current_and_outlive_the_tab_that_has_the_stream(site: Site) -> None:
+@pytest.mark.parametrize("is_hanging", [False, True])
+def test_seven_tabs_stay_current_and_outlive_the_tab_that_has_the_stream(site: Site, is_hanging: bool) -> None:
     with open_more_tabs(site.page, 6) as tabs:
         site.page.locator("summary").click()
         expect(site.page.locator(".why")).to_contain_text("is UP")
         site.page.evaluate(
             "new MutationObserver(() => window.hadNotice = true).observe($('notice'), {childList: true})"
         )
+        if is_hanging:  # The browser closes a busy tab without its last event.
+            tabs[-1].evaluate("void setTimeout(() => { for (const end = Date.now() + 5000; Date.now() < end;); })")
         tabs.pop().close()
         site.observer.publish({"note": "for all tabs"})
         for tab in site.page, *tabs:
