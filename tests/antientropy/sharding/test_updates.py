@@ -72,7 +72,7 @@ class Gate:
     """Pauses a member before its next call of one step, as a suspended machine would."""
 
     def __init__(self, shop, step):
-        self.reached, self.opened, coordinator = asyncio.Event(), asyncio.Event(), shop.node._coordinator
+        self.reached, self.opened, coordinator = asyncio.Event(), asyncio.Event(), shop.node.updater._coordinator
         ask_for_turn = coordinator.ask_for_turn
 
         async def ask_unless_paused(*arguments):
@@ -168,7 +168,7 @@ def test_idle_queues_are_forgotten():
         (shop,) = await start(cluster, 1, replication_factor=1)
         for number in range(200):
             await shop.carts.update(number, increment)
-        assert len(shop.node._updater._queues) < 100
+        assert len(shop.node.updater._queues) < 100
 
 
 def test_slow_functions_keep_their_turn():
@@ -307,7 +307,7 @@ def test_two_members_cannot_both_promise_one_ballot():
         shops = await start(cluster, 3)
         ballot = shops[0].database.rows["warm"][1] + 4_000
         row = Row(find_promise_key(encode_field("cart")), ballot, b"", deleted=True)
-        coordinators = [shop.node._coordinator for shop in shops]
+        coordinators = [shop.node.updater._coordinator for shop in shops]
         floors = await asyncio.gather(*(each.promise(row, each.compute_deadline()) for each in coordinators))
         assert sum(floor < ballot for floor in floors) <= 1
 
