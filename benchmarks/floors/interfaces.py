@@ -14,12 +14,12 @@ import logging
 import sys
 from typing import Final
 
-from benchmarks.floors import algorithms, commands, messages, monitoring, queries, shared_data, testing
+from benchmarks.floors import algorithms, commands, messages, monitoring, queries, sharded_store, shared_data, testing
 from benchmarks.floors.timing import SIZE_FACTOR, has_excessive_growth, measure_case
 from benchmarks.support.common import Json, create_parser, format_table, log_progress, print_result
 from benchmarks.support.repair_trials import call_isolated
 
-SUBJECTS: Final = (queries, messages, shared_data, algorithms, testing, monitoring, commands)
+SUBJECTS: Final = (queries, messages, shared_data, sharded_store, algorithms, testing, monitoring, commands)
 CASES: Final = {case.name: case for subject in SUBJECTS for case in subject.CASES}
 #: The deadline of a case, per turn. The slowest turn takes about two seconds on an idle machine.
 TURN_SECONDS_MAX: Final = 30
