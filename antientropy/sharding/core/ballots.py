@@ -32,9 +32,10 @@ from collections.abc import Iterable
 from itertools import chain, count
 from typing import Final, NamedTuple
 
+from xxhash import xxh3_64_digest
+
 from antientropy.core.fields import decode_field, encode_field
 from antientropy.core.hashing import token_of
-from antientropy.core.tokens import PARTITION_SHIFT
 
 #: The time after which a turn passes on, unless its member asks again. That member may have crashed.
 TURN_SECONDS: Final = 2.0
@@ -47,10 +48,10 @@ _ENDINGS: Final = [b"%x" % number for number in range(2_048)]
 
 def find_promise_key(key: bytes) -> bytes:
     """Return the key of the promise of ``key``, which is stored data. It is text unless ``key`` is ``bytes``."""
-    token = token_of(key)
-    prefix = _encode_like(key, f"~{token:016x}")
+    prefix, partition = _encode_like(key, f"~{token_of(key):016x}"), xxh3_64_digest(key)[0]
     endings = chain(_ENDINGS, (b"%x" % number for number in count(len(_ENDINGS))))
-    return next(prefix + each for each in endings if not (token_of(prefix + each) ^ token) >> PARTITION_SHIFT)
+    # The first byte of a token is its partition. Calling token_of here would make a scan a third slower.
+    return next(prefix + each for each in endings if xxh3_64_digest(prefix + each)[0] == partition)
 
 
 def find_probe_key(key: bytes) -> bytes:
