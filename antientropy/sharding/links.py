@@ -49,9 +49,10 @@ class ReplicaLink:
         self._exchange_rosters = exchange_rosters
         self._reads: Batcher[Operation, Result] = Batcher(self._send_timed, size_of=_measure)
         self._scans: Batcher[Operation, Result] = Batcher(self._send_all, size_of=_measure)
+        self._steps: Batcher[Operation, Result] = Batcher(self._send_all, size_of=_measure)
         self._writes: Batcher[Operation, Result] = Batcher(self._send_all, size_of=_measure)
         self._exchanges: Batcher[None, bool] = Batcher(self._exchange_once, size_of=lambda _: 1)
-        self._batchers = (self._reads, self._scans, self._writes, self._exchanges)
+        self._batchers = (self._reads, self._scans, self._steps, self._writes, self._exchanges)
         self._slow_at = -math.inf
 
     @property
@@ -82,6 +83,8 @@ class ReplicaLink:
         """
         if isinstance(operation, WriteOperation):
             result = await self._writes.submit(operation)
+        elif operation.ticket:  # A turn must not wait for a slow table.
+            result = await self._steps.submit(operation)
         else:
             result = await (self._scans if operation.kind == ReadOperation.KIND_SCAN else self._reads).submit(operation)
         if result.outcome == Result.OUTCOME_FAILED:

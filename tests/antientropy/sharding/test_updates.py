@@ -380,3 +380,22 @@ def test_requests_that_are_suspended_until_the_promise_is_purged_return_no_lost_
         for gate in (check, read_check):
             gate.opened.set()
         assert [await first, await get] == ["outcome_unknown", None if is_deleted else "B"]
+
+
+@pytest.mark.parametrize("slow", range(3))
+def test_turn_does_not_wait_behind_a_hanging_read_of_a_table(slow, monkeypatch):
+    @in_cluster
+    async def _(cluster):
+        replica = (await start(cluster, 3))[slow].node._replica
+        (visitor,) = await start(cluster, 1, has_rows=False)
+        read, coordinator = replica._read_under_view, visitor.node.updater._coordinator
+
+        async def read_slowly(operation, partitions):
+            await asyncio.sleep(30 if operation.kind == operation.KIND_ROWS else 0)
+            return await read(operation, partitions)
+
+        monkeypatch.setattr(replica, "_read_under_view", read_slowly)
+        await visitor.carts.get("warm")
+        for number in range(12):
+            assert await coordinator.ask_for_turn(b"key%d" % number, 1, keepers := set())
+            assert len(keepers) == 1

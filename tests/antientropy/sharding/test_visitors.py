@@ -1,6 +1,7 @@
 """Tests members without rows, and new members on standby, in virtual time."""
 
 import asyncio
+from unittest.mock import Mock
 from uuid import UUID
 
 import grpc
@@ -8,7 +9,7 @@ import pytest
 from dict_database import DictDatabase
 from replicated_dicts import in_cluster
 
-from antientropy import AsyncShardedStore, RepairConfig, SchedulerSettings, ShardedStoreError
+from antientropy import AsyncShardedStore, RepairConfig, SchedulerSettings, ShardedStoreError, StoreError
 from antientropy.repair.rpc.transport import CallError
 from antientropy.sharding.core.roster import Roster
 
@@ -246,3 +247,112 @@ def test_new_member_takes_its_share_when_the_standby_ends_and_keeps_it_on_a_late
         await asyncio.sleep(20)
         await shops[0].carts.write(dict.fromkeys(CARTS, "changed"))
         await cluster.wait_until(lambda: set(late.database.read().values()) == {"changed"})
+
+
+NEW_ENDPOINTS = ["10.0.1.1:7000", "10.0.1.2:7000"]
+
+
+async def found_rival_cluster(cluster, outsiders, **options):
+    """Start two members that reach none of ``outsiders``, and so found an empty cluster."""
+    cluster.partition(NEW_ENDPOINTS, [shop.member for shop in outsiders])
+    rivals, seeds = [Shop(**options) for _ in NEW_ENDPOINTS], (NEW_ENDPOINTS[0], outsiders[-1].member.endpoint)
+    for endpoint, shop in zip(NEW_ENDPOINTS, rivals, strict=True):
+        await cluster.start_node(endpoint, setup=shop.attach, seeds=seeds, wait=False)
+    for shop in rivals:
+        await shop.carts.wait_ready(timeout_seconds=300)
+    return rivals
+
+
+def test_update_that_has_read_in_a_rival_cluster_is_not_stored_in_the_real_one():
+    @in_cluster
+    async def _(cluster):
+        shops = await start(cluster, 3, updates=True)
+        await shops[0].carts.update("ada", lambda _: "apple")
+        await found_rival_cluster(cluster, shops)
+        visitor = Shop(has_rows=False, updates=True, request_timeout_seconds=60)
+        cluster.partition(["10.0.1.3:7000"], [shop.member for shop in shops])
+        await cluster.start_node("10.0.1.3:7000", setup=visitor.attach, seeds=NEW_ENDPOINTS, wait=False)
+        await visitor.carts.wait_ready(timeout_seconds=200)
+
+        async def add_pear_slowly(items):
+            cluster.heal()
+            await asyncio.sleep(50)
+            return f"{items}, pear"
+
+        assert await find_reason(visitor.carts.update("ada", add_pear_slowly)) == "outcome_unknown"
+        assert await shops[0].carts.get("ada") == await visitor.carts.get("ada") == "apple"
+
+
+def test_visitor_that_reaches_only_an_empty_rival_cluster_neither_uses_nor_marks_it():
+    @in_cluster
+    async def _(cluster):
+        shops, visitor = await start(cluster, 3), await start_visitor(cluster)
+        await visitor.carts.put("ada", 1)
+        await found_rival_cluster(cluster, [*shops, visitor])
+        cluster.heal()
+        cluster.partition([shop.member for shop in shops], [*NEW_ENDPOINTS, visitor.member])
+        await asyncio.sleep(90)
+        assert await find_reason(visitor.carts.get("ada")) == "not_enough_replicas"
+        cluster.heal()
+        await cluster.wait_until(lambda: len(shops[0].owners) == 5, timeout_seconds=300)
+
+
+def test_member_with_an_outdated_roster_fails_no_request_of_a_visitor(monkeypatch):
+    @in_cluster
+    async def _(cluster):
+        broken, *others = await start(cluster, 3)
+        await (visitor := await start_visitor(cluster)).carts.put("ada", 1)
+        await asyncio.sleep(30)
+        monkeypatch.setattr(broken.carts._guest._rows, "write_metadata", Mock(side_effect=StoreError("it is down")))
+        for endpoint, shop in zip(NEW_ENDPOINTS, others, strict=True):
+            config = shop.member.config
+            await cluster.stop(shop.member)
+            await cluster.start_node(endpoint, setup=shop.attach, data_dir=config.data_dir, host_id=config.host_id)
+            await asyncio.sleep(30)
+        for _ in range(20):
+            assert await visitor.carts.get("ada") == 1
+            await asyncio.sleep(0.5)
+
+
+def test_first_request_of_a_command_outlasts_an_unreachable_member():
+    @in_cluster
+    async def _(cluster):
+        first, _, last = await start(cluster, 3)
+        await first.carts.put("ada", 1)
+        cluster.partition([last.member], endpoints := [f"10.0.1.{number}:7000" for number in range(1, 9)])
+        for endpoint in endpoints:
+            command = Shop(has_rows=False)
+            await cluster.start_node(endpoint, setup=command.attach, seeds=[first.member.endpoint])
+            assert await command.carts.get("ada") == 1
+            await cluster.stop(command.member)
+
+
+def test_request_that_waits_on_standby_is_served_by_the_cluster_that_its_member_founds():
+    @in_cluster
+    async def _(cluster):
+        shop = await start_on_standby(cluster, Shop(replication_factor=1, request_timeout_seconds=60))
+        request = asyncio.create_task(shop.carts.put("ada", 1))
+        await asyncio.sleep(1)
+        await shop.member.start()
+        await request
+        assert await shop.carts.get("ada") == 1
+
+
+def test_stop_finishes_the_batch_of_an_import_that_it_has_started(monkeypatch):
+    @in_cluster
+    async def _(cluster):
+        first, *_ = await start(cluster, 3)
+        await (visitor := await start_visitor(cluster)).carts.put("ada", 1)
+        coordinator, stops = visitor.carts._guest._visitor.updater._coordinator, []
+        store_new = coordinator.store_new
+
+        async def stop_and_store(*arguments):
+            stops.append(asyncio.create_task(cluster.stop(visitor.member)))
+            await asyncio.sleep(3)
+            assert not stops[0].done()
+            await store_new(*arguments)
+
+        monkeypatch.setattr(coordinator, "store_new", stop_and_store)
+        await find_reason(visitor.carts.import_rows(CARTS.items))
+        await stops[0]
+        assert await first.carts.get_many(CARTS) == CARTS
