@@ -106,6 +106,11 @@ class Member:
         return self.values.get("HOST_ID")
 
     @property
+    def is_sharded(self) -> bool:
+        """Whether the member keeps rows of a sharded store."""
+        return self.ring_member is not None or _ROSTER_DIGEST_KEY in self.values
+
+    @property
     def has_placement(self) -> bool:
         """Whether the member has a repair service with a placement, and hands off its rows before it leaves."""
         return "PLACEMENT" in self.values
@@ -166,10 +171,7 @@ def list_members(view: GetClusterViewResponse, ring: DescribeRingResponse | None
         replace(member, ring_member=entries.pop((member.endpoint, member.host_id or ""), None)) for member in members
     ]
     if ring is not None:
-        members = [
-            replace(member, is_newcomer=member.ring_member is None and _ROSTER_DIGEST_KEY in member.values)
-            for member in members
-        ]
+        members = [replace(member, is_newcomer=member.ring_member is None and member.is_sharded) for member in members]
     # Gossip may know nothing about a member but its address.
     unmatched_endpoints = {endpoint for endpoint, _host_id in entries}
     members = [member for member in members if member.host_id or member.endpoint not in unmatched_endpoints]

@@ -66,8 +66,8 @@ class StatusView:
 
     @property
     def serving_count(self) -> int:
-        """The number of live members that have finished joining, and are serving."""
-        return sum(member.alive and member.serving and not member.is_starting for member in self.members)
+        """The number of live members that keep rows of a sharded store, have finished joining, and are serving."""
+        return sum(each.is_sharded and each.alive and each.serving and not each.is_starting for each in self.members)
 
 
 def format_status(view: StatusView, *, color: bool, width: int | None) -> str:
@@ -236,7 +236,8 @@ def _wait_alive(
                 replace(options, timeout_seconds=min(options.timeout_seconds, remaining_seconds)), keyspace
             )
             # A script goes on to send requests, or to stop the next node, so a sharded node must have its rows.
-            count, state = (view.alive_count, "alive") if view.ring is None else (view.serving_count, "serving")
+            is_sharded = any(member.is_sharded for member in view.members)
+            count, state = (view.serving_count, "serving") if is_sharded else (view.alive_count, "alive")
             error_message = f"{count} of {alive_count} nodes are {state}"
             if not view.info.gossip_active:
                 error_message = "gossip is off on the queried node, so it cannot determine which nodes are alive"
