@@ -96,7 +96,7 @@ def test_code_of_the_guide_keeps_carts(
     names["ShardedStore"] = partial(antientropy.ShardedStore, replication_factor=1)
     store, _, requests = find_example("sharded-store.md", "SqlRowStore(lambda").partition("\n")
     exec(find_example("sharded-store.md", "CREATE TABLE") if has_functions else store, names)
-    listing = textwrap.indent(find_example("sharded-store.md", "carts.scan()"), "    ")
+    listing = textwrap.indent(find_example("sharded-store.md", "items in carts.scan()"), "    ")
     exec(f"{requests}\n{listing}", names)
     documented = requests.partition("]))  # ")[2].partition("\n")[0]
     assert_output_matches(f"{documented}\nbob 1 pear", capsys.readouterr().out, exact=True)
@@ -112,18 +112,18 @@ def test_recipes_for_updates() -> None:
     names["ShardedStore"] = partial(antientropy.ShardedStore, replication_factor=1)
     for word in ("updates=True", "request_id", "remove_expired"):
         exec(find_example("sharded-store.md", word), names)
-    carts = names["sessions"] = names["carts"]
+    carts = names["carts"]
     with g:
         assert carts.update("ada", lambda _: None) is None
         for item, request_id in (("tea", "a"), ("tea", "a"), ("jam", "b")):
             names["add_once"]("bob", item, request_id)
         assert json.loads(carts.get("bob"))[0] == ["tea", "jam"]
-        carts.write({"bob": None, "old": 900, "live": 1_100, "renewed": 1_100})
+        carts.write({"bob": "tea", 7: 3, "session:old": 900, "session:live": 1_100, "session:renewed": 1_100})
         clock.time.return_value = 1_000
         assert [*map(names["renew"], ("old", "renewed", "logged out"))] == [None, 2_800, None]
         clock.time.return_value = 2_000
         names["remove_expired"](None)
-        assert dict(carts.scan()) == {"renewed": 2_800}
+        assert dict(carts.scan()) == {"bob": "tea", 7: 3, "session:renewed": 2_800}
 
 
 @pytest.mark.slow

@@ -95,3 +95,25 @@ def test_blocking_scan_holds_few_large_values_at_a_time():
         finally:
             tracemalloc.stop()
     assert (count, peak_bytes < 20_000_000) == (100, True)
+
+
+def test_scan_of_a_small_store_on_many_members_reads_many_partitions_in_one_call():
+    @in_cluster
+    async def _(cluster):
+        carts, *_ = (await start(cluster, 5)).values()
+        await carts.write(CARTS)
+        await asyncio.sleep(60)
+        calls = []
+        cluster.network.faults = lambda call: calls.append(call) if "ClusterService" in call.service else None
+        assert {key: value async for key, value in carts.scan()} == CARTS
+        assert 0 < len(calls) < 150
+
+
+def test_blocking_store_names_a_function_of_the_wrong_kind():
+    g = Gossiper("shop", listen="127.0.0.1:0")
+    carts = ShardedStore(g, "carts", MemoryRowStore(), replication_factor=1, updates=True)
+    with g:
+        with pytest.raises(TypeError, match="scan must be"):
+            carts.import_rows(carts.scan())
+        with pytest.raises(TypeError, match="AsyncShardedStore"):
+            carts.update("ada", asyncio.sleep)

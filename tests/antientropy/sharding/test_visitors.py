@@ -356,3 +356,14 @@ def test_stop_finishes_the_batch_of_an_import_that_it_has_started(monkeypatch):
         await find_reason(visitor.carts.import_rows(CARTS.items))
         await stops[0]
         assert await first.carts.get_many(CARTS) == CARTS
+
+
+def test_visitor_with_a_wrong_name_reports_the_store_of_the_members(caplog):
+    @in_cluster
+    async def _(cluster):
+        await start(cluster, 1, replication_factor=1)
+        stores = []
+        await cluster.start_node(setup=lambda member: stores.append(AsyncShardedStore(member, "cart", None)))
+        with pytest.raises(ShardedStoreError, match="'carts'"):
+            await stores[0].get("ada")
+        assert "'carts'" in caplog.text
