@@ -22,6 +22,7 @@ class Relay:
 
     def __init__(self, *ports: int, host: str = "127.0.0.1") -> None:
         self.is_cut = False
+        self.byte_count = 0
         self.ports = ports
         self._host = host
         self._rng = Random(0)
@@ -80,6 +81,7 @@ class Relay:
         loop = asyncio.get_running_loop()
         with suppress(OSError):
             while data := await loop.sock_recv(source, 65_536):
+                self.byte_count += len(data)
                 if target in self._forgotten_sockets:
                     continue
                 if self.is_cut:

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import grpc.aio
 import pytest
 from google.protobuf.message import Message
 from raw_channels import add_member_port, open_member_channel
+from relays import Relay
 from repair_peers import MessageFault
 
 from antientropy.repair.rpc.memory import MemoryPeerTransport, serve
@@ -27,7 +30,7 @@ from antientropy.repair.rpc.transport import (
     register,
 )
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.rpc.channels import new_server
+from peerkit.rpc.channels import MESSAGE_BYTES_MAX, new_server
 from peerkit.rpc.fake_network import FaultKind, MemoryNetwork
 from peerkit.tls.credentials import load_user_tls
 
@@ -338,6 +341,29 @@ async def test_malformed_request_is_rejected_and_reported_for_every_method(harne
         assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert harness.malformed_reports == list(map(REPAIR_SERVICE.get_path, REPAIR_SERVICE.methods))
     assert not harness.echo.sessions
+
+
+async def test_request_that_lists_ranges_is_compressed() -> None:
+    ranges = [pb.ValidateRequest.Range(first_token=number << 52, replicas_hash=2**63) for number in range(4_096)]
+    request, handler = pb.ValidateRequest(ranges=ranges), AsyncMock(**{"unary.return_value": pb.ValidateResponse()})
+    server, transport = grpc.aio.server(), GrpcPeerTransport()
+    register(server, handler)
+    relay = Relay(server.add_insecure_port("127.0.0.1:0"))
+    await server.start()
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(server.stop, None)
+        endpoint = await relay.serve(stack)
+        stack.push_async_callback(transport.close)
+        await transport.connect(endpoint).unary("Validate", request, 60)
+    assert handler.unary.call_args.args[1] == request
+    assert relay.byte_count < request.ByteSize() / 3
+
+
+@pytest.mark.parametrize("harness", ["grpc"], indirect=True)
+async def test_size_limit_applies_to_the_decompressed_request(harness: Harness) -> None:
+    with pytest.raises(CallError) as caught:
+        await harness.connection.unary("Validate", pb.ValidateRequest(keyspace="k" * MESSAGE_BYTES_MAX), 60)
+    assert caught.value.code is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 @pytest.mark.parametrize("harness", ["grpc"], indirect=True)
