@@ -409,6 +409,25 @@ def test_ring_of_both_releases_is_repaired(old: Release, new: Release, tmp_path:
     assert [node.name for node in nodes if "Traceback" in node.log_path.read_text()] == []
 
 
+def test_each_release_finds_the_updates_of_the_other(
+    old: Release, new: Release, tmp_path: Path, exit_stack: ExitStack
+) -> None:
+    """The last release decodes the sketches of the checkout, of the whole range and of single partitions."""
+    nodes = start_ring({"old": old, "new": new}, tmp_path, exit_stack)
+    expected = {f"key{number}": 1 for number in range(50_000)}
+    for node in nodes:
+        node.call("write", expected)
+    searches = itertools.product((20, 7_000), zip(nodes, ("sketch", "descent"), strict=True))
+    for version, (count, (coordinator, strategy)) in enumerate(searches, 2):
+        for side, node in enumerate(nodes):
+            updates = {f"key{number}": version for number in range(side, count, 2)} | {f"new{side}.{version}": 1}
+            node.call("write", updates)
+            expected |= updates
+        result = new.run_nodetool(coordinator, "repair")
+        assert (result["rows_moved"], result["strategies"].keys() - {"rows"}) == (count + 2, {strategy})
+        assert [node.call("read") for node in nodes] == [expected, expected]
+
+
 # -- a sharded store in an application's database --------------------------------------------------------------------
 
 

@@ -1,4 +1,4 @@
-"""Tests that sketches of (token, version) pairs are linear, decodable, deterministic and never silently wrong."""
+"""Tests that sketches are linear, decodable, deterministic and never silently wrong."""
 
 from __future__ import annotations
 
@@ -13,11 +13,15 @@ from hypothesis import strategies as st
 from antientropy.core.diff.by_sketch import SketchDecoder
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import (
+    COUNT_STEP,
     PRECOMPUTED_SYMBOLS,
     Indices,
     SketchBank,
     Symbols,
+    compute_items,
     compute_symbols,
+    divide,
+    recover_versions,
     symbol_bytes,
     walk,
     walk_all,
@@ -41,23 +45,73 @@ def indices(*numbers: int) -> Indices:
     return np.array(numbers, np.int64)
 
 
-def get_decoded_items(decoder: SketchDecoder) -> set[tuple[int, int, int, int]]:
-    items = decoder.items
-    return set(
-        zip(items.sketches.tolist(), items.tokens.tolist(), items.versions.tolist(), items.signs.tolist(), strict=True)
+def sketch_rows(rows: RowDigests, last: int, *, first: int = 0, bits: int = 0, epoch: int = 1) -> Symbols:
+    """Return the symbols from `first` to `last` of every node with a prefix of `bits` bits."""
+    return compute_symbols(
+        *compute_items(rows.tokens, rows.versions, epoch),
+        groups=partition_of(rows.tokens) >> (8 - bits),
+        firsts=np.full(1 << bits, first),
+        lasts=np.full(1 << bits, last),
     )
+
+
+def get_decoded_items(decoder: SketchDecoder) -> set[tuple[int, int, int]]:
+    items = decoder.items
+    return set(zip(items.sketches.tolist(), items.tokens.tolist(), items.symbols.weights.tolist(), strict=True))
 
 
 def test_symbol_inclusion_probability_matches_the_formula() -> None:
     rows = make_rows(100_000)
+    seeds, _ = compute_items(rows.tokens, rows.versions, 0)
+    ones = Symbols(*np.ones((3, 100_000), np.uint64))
     counts = compute_symbols(
-        rows.tokens, rows.versions, groups=np.zeros(100_000, np.int64), firsts=indices(0), lasts=indices(40), epoch=0
-    ).checksums.astype(np.uint16)
+        seeds, ones, groups=np.zeros(100_000, np.int64), firsts=indices(0), lasts=indices(40)
+    ).weights
     shares = 2 / (np.arange(40) + 2)
     expected = 100_000 * shares
-    # Allow six standard deviations of the binomial distribution. The count is only known modulo 2**16.
-    deviation = (counts.astype(np.float64) - expected + 2**15) % 2**16 - 2**15
-    assert (np.abs(deviation) <= 6 * np.sqrt(expected * (1 - shares)) + 1e-9).all()
+    # Allow six standard deviations of the binomial distribution.
+    assert (np.abs(counts - expected) <= 6 * np.sqrt(expected * (1 - shares)) + 1e-9).all()
+
+
+def test_weight_determines_the_version() -> None:
+    rows = make_rows(1_000)
+    rows.versions[:3] = 0, 2**63 - 1, 2**64 - 1
+    seeds, items = compute_items(rows.tokens, rows.versions, 5)
+    assert recover_versions(seeds, items.weights).tolist() == rows.versions.tolist()
+
+
+@pytest.mark.parametrize("bits", [0, 7, 8])
+def test_division_recovers_the_token_unless_the_weight_ends_in_17_zeros(bits: int) -> None:
+    rows, zeros = make_rows(6_400), np.arange(6_400, dtype=np.uint64) % 64
+    seeds, old = compute_items(rows.tokens, rows.versions, 1)
+    weights = (make_rows(6_400, seed=2).versions | 1) << zeros
+    _, new = compute_items(rows.tokens, recover_versions(seeds, old.weights + weights), 1)
+    received = Symbols.decode(old.encode(bits), len(old), bits)
+    tokens, is_pure, is_indivisible = divide(new.minus(received), bits, rows.tokens >> (64 - bits) << (64 - bits))
+    assert is_pure.all()
+    assert is_indivisible.tolist() == (zeros > 16).tolist()
+    assert tokens[~is_indivisible].tolist() == rows.tokens[~is_indivisible].tolist()
+
+
+@pytest.mark.parametrize("bits", [0, 8])
+@pytest.mark.parametrize("token_bits", [20, 40, 56])
+def test_two_items_are_not_pure_even_if_their_tokens_are_close(bits: int, token_bits: int) -> None:
+    rows = make_rows(20_000, last=2**token_bits - 1)
+    _, items = compute_items(rows.tokens, rows.versions, 1)
+    pairs = items.take(slice(10_000)).minus(items.take(slice(10_000, None)))
+    assert not divide(pairs, bits, np.zeros(10_000, np.uint64))[1].any()
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_updates_leave_the_symbols_of_the_new_rows(is_old: bool) -> None:
+    """Adjacent changes of a token are added as one item, also where a block of rows ends between them."""
+    rows, newer = make_rows(9_000), make_rows(9_000, seed=2).versions
+    bank, expected = SketchBank(1, is_old=is_old), SketchBank(1, is_old=is_old)
+    bank.apply_changes(rows.tokens[1:], rows.versions[1:], None)
+    versions, signs = np.column_stack((rows.versions, newer)).ravel(), np.tile(np.array([-1, 1], np.int8), 9_000)
+    bank.apply_changes(rows.tokens.repeat(2)[1:], versions[1:], signs[1:])
+    expected.apply_changes(rows.tokens, newer, None)
+    assert bank.equals(expected)
 
 
 @pytest.mark.parametrize("items", [0, 1, 48, 49, 300])
@@ -120,7 +174,7 @@ def test_copy_that_is_only_read_takes_no_memory_for_symbols() -> None:
     finally:
         tracemalloc.stop()
     symbols = bank._symbols
-    assert peak_bytes < (symbols.tokens.nbytes + symbols.versions.nbytes + symbols.checksums.nbytes) / 2
+    assert peak_bytes < (symbols.tokens.nbytes + symbols.weights.nbytes + symbols.checksums.nbytes) / 2
 
 
 @pytest.mark.parametrize("bits", range(9))
@@ -133,12 +187,10 @@ def test_precomputed_symbols_of_a_node_match_its_rows(bits: int) -> None:
     firsts = np.arange(len(nodes)) * 7
     lasts = firsts + 30
     direct = compute_symbols(
-        rows.tokens[keep],
-        rows.versions[keep],
+        *compute_items(rows.tokens[keep], rows.versions[keep], 1),
         groups=np.searchsorted(nodes, groups[keep]),
         firsts=firsts,
         lasts=lasts,
-        epoch=1,
     )
     precomputed = bank.symbols(bits, nodes, firsts, lasts)
     assert precomputed.equals(direct)
@@ -191,15 +243,7 @@ def test_any_difference_is_decoded_from_incremental_symbols(
     nodes = np.arange(count)
 
     def encode_side(rows: RowDigests, first: int, last: int) -> Symbols:
-        all_rows = RowDigests.concatenate([common, rows])
-        return compute_symbols(
-            all_rows.tokens,
-            all_rows.versions,
-            groups=(partition_of(all_rows.tokens) >> (8 - bits)).astype(np.int64),
-            firsts=np.full(count, first),
-            lasts=np.full(count, last),
-            epoch=seed % 3,
-        )
+        return sketch_rows(RowDigests.concatenate([common, rows]), last, first=first, bits=bits, epoch=seed % 3)
 
     decoder = SketchDecoder(bits, nodes, seed % 3)
     first = 0
@@ -213,43 +257,37 @@ def test_any_difference_is_decoded_from_incremental_symbols(
         decoder.add(pending, np.full(len(pending), last - first), difference.take(cells))
         first = last
     expected = {
-        (token >> (64 - bits), token, version, sign)
+        (token >> (64 - bits), token, sign * weight % 2**64)
         for rows, sign in ((local, 1), (remote, -1))
-        for token, version in zip(rows.tokens.tolist(), rows.versions.tolist(), strict=True)
+        for token, weight in zip(
+            rows.tokens.tolist(), compute_items(rows.tokens, rows.versions, seed % 3)[1].weights.tolist(), strict=True
+        )
     }
     assert get_decoded_items(decoder) == expected
     assert not decoder.has_failed.any()
 
 
-def test_estimate_is_close_for_any_difference_size() -> None:
-    for count in (300, 3_000, 30_000):
-        rows = make_rows(count)
-        signs = np.where(np.arange(count) % 3 == 0, 1, -1)
-        symbols = compute_symbols(
-            rows.tokens, rows.versions, groups=np.zeros(count, np.int64), firsts=indices(0), lasts=indices(100),
-            epoch=1, signs=signs,
-        )  # fmt: skip
-        decoder = SketchDecoder(0, indices(0), 1)
-        decoder.add(indices(0), indices(100), symbols)
-        assert not decoder.is_decoded[0]
-        assert 0.4 * count < decoder.estimates()[0] < 2.0 * count
+@pytest.mark.parametrize("kind", ["missing on both sides", "missing on one side", "updated"])
+@pytest.mark.parametrize("count", [300, 3_000, 30_000])
+def test_estimate_is_close_for_any_difference_size(count: int, kind: str) -> None:
+    rows, is_local = make_rows(count), np.arange(count) % 3 == 0
+    local, remote = {
+        "missing on both sides": (rows.take(is_local), rows.take(~is_local)),
+        "missing on one side": (rows, RowDigests.empty()),
+        "updated": (rows, RowDigests(rows.tokens, rows.versions + 1, rows.digests)),
+    }[kind]
+    decoder = SketchDecoder(0, indices(0), 1)
+    decoder.add(indices(0), indices(100), sketch_rows(local, 100).minus(sketch_rows(remote, 100)))
+    assert not decoder.is_decoded[0]
+    assert 0.6 * count < decoder.estimates()[0] < 1.5 * count
 
 
 def test_duplicate_row_does_not_cancel_out() -> None:
     rows = make_rows(1)
-    duplicates = RowDigests.concatenate([rows, rows])
-    symbols = compute_symbols(
-        duplicates.tokens,
-        duplicates.versions,
-        groups=np.zeros(2, np.int64),
-        firsts=indices(0),
-        lasts=indices(50),
-        epoch=1,
-    )
     decoder = SketchDecoder(0, indices(0), 1)
-    decoder.add(indices(0), indices(50), symbols)
-    assert not decoder.is_decoded[0]
-    assert len(decoder.items) == 0
+    decoder.add(indices(0), indices(50), sketch_rows(RowDigests.concatenate([rows, rows]), 50))
+    assert decoder.items.tokens.tolist() == rows.tokens.tolist()
+    assert (decoder.items.symbols.counts % COUNT_STEP).tolist() == [2]
 
 
 def make_random_symbols(count: int, seed: int) -> Symbols:
@@ -269,18 +307,7 @@ def test_random_symbols_never_decode_and_take_bounded_work() -> None:
 def test_decoder_never_yields_more_items_than_symbols() -> None:
     """The number of decoded items stays bounded even if a malicious peer keeps forging new ones."""
     rows = make_rows(50)
-    single = [
-        compute_symbols(
-            rows.tokens[i : i + 1], rows.versions[i : i + 1], groups=indices(0), firsts=indices(0), lasts=indices(1),
-            epoch=1,
-        )
-        for i in range(50)
-    ]  # fmt: skip
-    forged = Symbols(
-        np.concatenate([one.tokens for one in single]),
-        np.concatenate([one.versions for one in single]),
-        np.concatenate([one.checksums for one in single]),
-    )
+    _, forged = compute_items(rows.tokens, rows.versions, 1)
     decoder = SketchDecoder(0, indices(0), 1)
     for _ in range(20):
         decoder.add(indices(0), indices(50), forged)
@@ -292,9 +319,7 @@ def test_decoder_never_yields_more_items_than_symbols() -> None:
 
 def test_item_from_another_tree_node_is_ignored() -> None:
     rows = make_rows(1, first=0, last=2**56)
-    symbols = compute_symbols(
-        rows.tokens, rows.versions, groups=indices(0), firsts=indices(0), lasts=indices(4), epoch=1
-    )
+    symbols = sketch_rows(rows, 4)
     for bits, node in ((8, 3), (3, 1)):
         decoder = SketchDecoder(bits, indices(node), 1)
         decoder.add(indices(0), indices(4), symbols)
@@ -305,12 +330,9 @@ def test_item_from_another_tree_node_is_ignored() -> None:
 def test_item_on_both_sides_does_not_decode() -> None:
     """Symbols that reveal an item and then its negation sum to zero, but must not count as decoded."""
     rows = make_rows(1)
-    one = compute_symbols(rows.tokens, rows.versions, groups=indices(0), firsts=indices(0), lasts=indices(1), epoch=1)
+    one = sketch_rows(rows, 1)
     decoder = SketchDecoder(0, indices(0, 0), 1)
-    decoder.add(indices(0), indices(2), Symbols(
-        np.concatenate((one.tokens, -one.tokens)), np.concatenate((one.versions, -one.versions)),
-        np.concatenate((one.checksums, -one.checksums)),
-    ))  # fmt: skip
+    decoder.add(indices(0), indices(2), Symbols(*(np.append(column, -column) for column in one.columns)))
     assert not decoder.is_decoded[0]
 
 
