@@ -8,7 +8,8 @@ a suspicion of a live process. The detection time is the mean time from a crash 
 
 gossiper is the public ``PhiAccrualFailureDetector``. The rules of Cassandra's ``FailureDetector`` and of Akka Cluster's
 ``PhiAccrualFailureDetector`` are reimplemented with their default settings. One trace is recorded from a real process
-that holds the GIL, and the others are synthetic. The second table shows complete members in virtual time.
+that holds the GIL, and the others are synthetic. The second table tunes each peer until it makes no more mistakes than
+gossiper's default. The third shows complete members in virtual time.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ import subprocess
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from random import Random
+from statistics import fmean
 from typing import Final
 
 import numpy as np
@@ -34,6 +36,9 @@ FIXED_SECONDS: Final = 4.3
 #: The fixed timeouts that form the reference curve of the plot.
 CURVE_SECONDS: Final = np.arange(3.0, 20.0, 0.5).tolist()
 MEMBERS: Final = 7
+#: The two summaries of the comparison at equal mistakes.
+ONE_SETTING: Final = "Mean, with one setting for all traces"
+OWN_SETTINGS: Final = "Mean, with a setting for each trace"
 #: For each synthetic trace, the seconds from one pause to the next, and a function that draws the length of a pause.
 PAUSES: Final[dict[str, tuple[float, Callable[[Random], float]]]] = {
     "Punctual": (math.inf, lambda _: 0.0),
@@ -115,24 +120,48 @@ def replay_gossiper(gaps: Sequence[float]) -> Iterator[float]:
         arrived_at += gap
 
 
-def replay_cassandra(gaps: Sequence[float]) -> Iterator[float]:
-    """Yield Cassandra's timeouts, at which phi is 8 for exponentially distributed gaps. It ignores gaps above 2 s."""
+class Window:
+    """The mean and the standard deviation of the last 1,000 gaps. Running sums keep the many replays fast."""
+
+    def __init__(self, *gaps: float) -> None:
+        self._gaps = deque[float]()
+        self._sum = self._square_sum = 0.0
+        for gap in gaps:
+            self.append(gap)
+
+    def append(self, gap: float) -> None:
+        """Add a gap, and drop the oldest one of a full window."""
+        oldest = self._gaps.popleft() if len(self._gaps) == 1000 else 0.0
+        self._gaps.append(gap)
+        self._sum += gap - oldest
+        self._square_sum += gap**2 - oldest**2
+        self.mean = self._sum / len(self._gaps)
+        self.deviation = math.sqrt(max(0.0, self._square_sum / len(self._gaps) - self.mean**2))
+
+
+def replay_fixed(gaps: Sequence[float], timeout_seconds: float = FIXED_SECONDS) -> Iterator[float]:
+    """Yield the same timeout for each gap."""
+    for _ in gaps:
+        yield timeout_seconds
+
+
+def replay_cassandra(gaps: Sequence[float], threshold: float = 8.0) -> Iterator[float]:
+    """Yield Cassandra's timeouts, which assume exponentially distributed gaps. It ignores gaps above 2 s."""
     interval_seconds_max = 2.0
-    window = deque([interval_seconds_max], maxlen=1000)
+    window = Window(interval_seconds_max)
     for gap in gaps:
-        yield 8 * math.log(10) * sum(window) / len(window)
+        yield threshold * math.log(10) * window.mean
         if gap <= interval_seconds_max:
             window.append(gap)
 
 
-def replay_akka(gaps: Sequence[float]) -> Iterator[float]:
+def replay_akka(gaps: Sequence[float], pause_seconds: float = 3.0) -> Iterator[float]:
     """Yield Akka's timeouts, at which phi is 8 in a logistic approximation. It ignores the gaps that it suspected."""
-    pause_seconds, deviation_seconds_min = 3.0, 0.1
+    deviation_seconds_min = 0.1
     deviations = find_limit(lambda y: y * (1.5976 + 0.070566 * y**2) < math.log(10**8 - 1))
-    window = deque([0.75, 1.25], maxlen=1000)
+    window = Window(0.75, 1.25)
     for gap in gaps:
-        samples = np.array(window)
-        timeout = float(samples.mean() + pause_seconds + deviations * max(samples.std(), deviation_seconds_min))
+        timeout = window.mean + pause_seconds + deviations * max(window.deviation, deviation_seconds_min)
         yield timeout
         if gap < timeout:
             window.append(gap)
@@ -140,7 +169,13 @@ def replay_akka(gaps: Sequence[float]) -> Iterator[float]:
 
 DETECTORS: Final[dict[str, Callable[[Sequence[float]], Iterator[float]]]] = {
     "gossiper": replay_gossiper,
-    f"fixed {FIXED_SECONDS} s": lambda gaps: (FIXED_SECONDS for _ in gaps),
+    f"fixed {FIXED_SECONDS} s": replay_fixed,
+    "Akka, reimplemented": replay_akka,
+    "Cassandra, reimplemented": replay_cassandra,
+}
+#: The peers as functions of a trace and of their main setting. A higher setting makes fewer mistakes.
+TUNABLE_PEERS: Final[dict[str, Callable[[Sequence[float], float], Iterator[float]]]] = {
+    "fixed timeout": replay_fixed,
     "Akka, reimplemented": replay_akka,
     "Cassandra, reimplemented": replay_cassandra,
 }
@@ -168,6 +203,31 @@ def measure_trace(title: str, gaps: Sequence[float]) -> Json:
         "detectors": {name: compute_quality(gaps, list(replay(gaps))) for name, replay in DETECTORS.items()},
         "curve": {key: [point[key] for point in curve] for key in ("detection_seconds", "mistakes_per_hour")},
     }
+
+
+def tune_peer(name: str, traces: Sequence[Sequence[float]], mistakes_max: int) -> float:
+    """Return a peer's mean detection time with the lowest setting that makes at most ``mistakes_max`` in all traces."""
+
+    def replay(setting: float) -> list[Json]:
+        return [compute_quality(gaps, list(TUNABLE_PEERS[name](gaps, setting))) for gaps in traces]
+
+    setting = find_limit(lambda setting: sum(quality["mistakes"] for quality in replay(setting)) > mistakes_max)
+    return fmean(quality["detection_seconds"] for quality in replay(setting))
+
+
+def compare_at_equal_mistakes(traces: Mapping[str, Sequence[float]], defaults: Mapping[str, Json]) -> Json:
+    """Return the detection times of peers that make no more mistakes than gossiper does in ``defaults``."""
+
+    def compare(*titles: str) -> Json:
+        mistakes = sum(defaults[title]["mistakes"] for title in titles)
+        seconds = {"gossiper": fmean(defaults[title]["detection_seconds"] for title in titles)}
+        seconds |= {name: tune_peer(name, [traces[title] for title in titles], mistakes) for name in TUNABLE_PEERS}
+        return {"mistakes": mistakes, "detection_seconds": seconds}
+
+    cases, overall = {title: compare(title) for title in traces}, compare(*traces)
+    names = overall["detection_seconds"]
+    means = {name: fmean(case["detection_seconds"][name] for case in cases.values()) for name in names}
+    return cases | {OWN_SETTINGS: overall | {"detection_seconds": means}, ONE_SETTING: overall}
 
 
 async def measure_member(stall_seconds: int, minutes: int) -> Json:
@@ -211,17 +271,27 @@ def main() -> None:
     logging.disable(logging.WARNING)  # Otherwise the members log each conviction.
     log_progress(f"recording a real process for {options.record_seconds:g} s")
     recorded_gaps = record_gaps(options.record_seconds)
-    traces = [measure_trace(title, generate_gaps(*pauses, options.hours)) for title, pauses in PAUSES.items()]
-    traces.append(measure_trace("Real process that holds the GIL", recorded_gaps))
+    gaps = {title: generate_gaps(*pauses, options.hours) for title, pauses in PAUSES.items()}
+    gaps["Real process that holds the GIL"] = recorded_gaps
+    traces = [measure_trace(title, gaps[title]) for title in gaps]
+    defaults = {title: trace["detectors"]["gossiper"] for title, trace in zip(gaps, traces, strict=True)}
+    tuned = compare_at_equal_mistakes(gaps, defaults)
     stalls = {"punctual": 0, "stalls for 6 s every minute": 6}
     members = {title: run(measure_member(seconds, options.member_minutes)) for title, seconds in stalls.items()}
     cell = "{mistakes_per_hour:.3g} ({mistakes}) / {detection_seconds:.1f} s"
     rows = [[trace["title"], *map(cell.format_map, trace["detectors"].values())] for trace in traces]
     text = format_table(["mistakes per hour (in all) / detection time", *DETECTORS], rows)
+    header = ["detection time at equal mistakes", "mistakes, at most", "gossiper, default", *TUNABLE_PEERS]
+    rows = [
+        [title, case["mistakes"], *map("{:.1f} s".format, case["detection_seconds"].values())]
+        for title, case in tuned.items()
+    ]
+    text += "\n\n" + format_table(header, rows)
     title = f"one of {MEMBERS} complete members, {options.member_minutes} min"
     header = [title, "convictions", "shown as down, % of running time", "its death detected by all, s"]
     text += "\n\n" + format_table(header, [[name, *figures.values()] for name, figures in members.items()])
-    print_result({"traces": traces, "members": members, "recorded_gaps": recorded_gaps}, text, as_json=options.json)
+    result = {"traces": traces, "equal_mistakes": tuned, "members": members, "recorded_gaps": recorded_gaps}
+    print_result(result, text, as_json=options.json)
 
 
 if __name__ == "__main__":

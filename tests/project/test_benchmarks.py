@@ -11,6 +11,7 @@ import json
 import math
 import os
 import re
+import statistics
 import subprocess
 import sys
 import time
@@ -510,9 +511,33 @@ def test_only_gossiper_learns_a_recurring_pause() -> None:
     assert [quality["mistakes"] for quality in pausing] == [2, 6, 6, 0]
     assert [quality["detection_seconds"] for quality in punctual] == pytest.approx([3.8, 3.8, 4.0, 18.2], abs=0.2)
     assert sum(result["recorded_gaps"]) >= 0.99
+    assert result["equal_mistakes"]["6 s pause every minute"]["mistakes"] == 2
     steady, stalling = result["members"].values()
     assert 0 == steady["convictions"] < stalling["convictions"] <= 3
     assert steady["detection_seconds"] < stalling["detection_seconds"] <= 12
+
+
+def test_peers_are_tuned_to_the_mistakes_of_gossiper() -> None:
+    traces = {"short pauses": [1.0, 2.0, 3.0], "long pauses": [1.0, 5.0, 7.0]}
+    defaults = {title: {"mistakes": 1, "detection_seconds": 9.0} for title in traces}
+    cases = detector_quality.compare_at_equal_mistakes(traces, defaults)
+    # Each trace may exceed its own timeout once, or both together may exceed a common one twice.
+    short, long, *common = (
+        detector_quality.compute_quality(traces[title], timeout)["detection_seconds"]
+        for title, timeout in [("short pauses", 2.0), ("long pauses", 5.0), ("short pauses", 3.0), ("long pauses", 3.0)]
+    )
+    expected = {"short pauses": short, "long pauses": long}
+    expected |= {detector_quality.OWN_SETTINGS: (short + long) / 2, detector_quality.ONE_SETTING: sum(common) / 2}
+    seconds = {title: case["detection_seconds"]["fixed timeout"] for title, case in cases.items()}
+    assert seconds == pytest.approx(expected, abs=0.015)
+    assert [case["mistakes"] for case in cases.values()] == [1, 1, 2, 2]
+
+
+def test_window_of_a_peer_keeps_the_last_thousand_gaps() -> None:
+    gaps = [float(number % 7 + number // 500) for number in range(1500)]
+    window = detector_quality.Window(*gaps)
+    expected = statistics.mean(gaps[-1000:]), statistics.pstdev(gaps[-1000:])
+    assert (window.mean, window.deviation) == pytest.approx(expected)
 
 
 def test_crash_during_a_wrong_suspicion_is_detected_immediately() -> None:
