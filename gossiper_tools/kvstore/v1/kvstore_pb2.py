@@ -24,15 +24,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\'gossiper_tools/kvstore/v1/kvstore.proto\x12\nkvstore.v1\"C\n\x03Row\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0f\n\x07version\x18\x02 \x01(\x06\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x0f\n\x07\x64\x65leted\x18\x04 \x01(\x08\"7\n\x08Mutation\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07\x64\x65leted\x18\x03 \x01(\x08\"7\n\x0cWriteRequest\x12\'\n\tmutations\x18\x01 \x03(\x0b\x32\x14.kvstore.v1.Mutation\" \n\rWriteResponse\x12\x0f\n\x07version\x18\x01 \x01(\x06\"G\n\nGetRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12,\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x17.kvstore.v1.Consistency\"<\n\x0bGetResponse\x12\r\n\x05\x66ound\x18\x01 \x01(\x08\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07version\x18\x03 \x01(\x06\"i\n\x0bScanRequest\x12\x10\n\x08rows_max\x18\x02 \x01(\x04\x12,\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x17.kvstore.v1.Consistency\x12\x1a\n\x12include_tombstones\x18\x04 \x01(\x08\"-\n\x0cScanResponse\x12\x1d\n\x04rows\x18\x01 \x03(\x0b\x32\x0f.kvstore.v1.Row\"\x15\n\x13\x44\x65scribeNodeRequest\"R\n\x14\x44\x65scribeNodeResponse\x12\x13\n\x0b\x61live_count\x18\x01 \x01(\r\x12\x12\n\nis_settled\x18\x02 \x01(\x08\x12\x11\n\trow_count\x18\x03 \x01(\x04*Y\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x15\n\x11\x43ONSISTENCY_LOCAL\x10\x01\x12\x16\n\x12\x43ONSISTENCY_QUORUM\x10\x02\x32\x97\x02\n\x0fKeyValueService\x12<\n\x05Write\x12\x18.kvstore.v1.WriteRequest\x1a\x19.kvstore.v1.WriteResponse\x12\x36\n\x03Get\x12\x16.kvstore.v1.GetRequest\x1a\x17.kvstore.v1.GetResponse\x12;\n\x04Scan\x12\x17.kvstore.v1.ScanRequest\x1a\x18.kvstore.v1.ScanResponse0\x01\x12Q\n\x0c\x44\x65scribeNode\x12\x1f.kvstore.v1.DescribeNodeRequest\x1a .kvstore.v1.DescribeNodeResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\'gossiper_tools/kvstore/v1/kvstore.proto\x12\nkvstore.v1\"C\n\x03Row\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0f\n\x07version\x18\x02 \x01(\x06\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x0f\n\x07\x64\x65leted\x18\x04 \x01(\x08\"7\n\x08Mutation\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07\x64\x65leted\x18\x03 \x01(\x08\"7\n\x0cWriteRequest\x12\'\n\tmutations\x18\x01 \x03(\x0b\x32\x14.kvstore.v1.Mutation\" \n\rWriteResponse\x12\x0f\n\x07version\x18\x01 \x01(\x06\"G\n\nGetRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12,\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x17.kvstore.v1.Consistency\"<\n\x0bGetResponse\x12\r\n\x05\x66ound\x18\x01 \x01(\x08\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07version\x18\x03 \x01(\x06\"\xa1\x01\n\x0c\x42\x61tchRequest\x12,\n\x05parts\x18\x01 \x03(\x0b\x32\x1d.kvstore.v1.BatchRequest.Part\x1a\x63\n\x04Part\x12)\n\x05write\x18\x01 \x01(\x0b\x32\x18.kvstore.v1.WriteRequestH\x00\x12%\n\x03get\x18\x02 \x01(\x0b\x32\x16.kvstore.v1.GetRequestH\x00\x42\t\n\x07request\"\xdd\x01\n\rBatchResponse\x12\x31\n\x07results\x18\x01 \x03(\x0b\x32 .kvstore.v1.BatchResponse.Result\x1a\x98\x01\n\x06Result\x12\r\n\x05index\x18\x01 \x01(\r\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07\x64\x65tails\x18\x03 \x01(\t\x12*\n\x05write\x18\x04 \x01(\x0b\x32\x19.kvstore.v1.WriteResponseH\x00\x12&\n\x03get\x18\x05 \x01(\x0b\x32\x17.kvstore.v1.GetResponseH\x00\x42\n\n\x08response\"i\n\x0bScanRequest\x12\x10\n\x08rows_max\x18\x02 \x01(\x04\x12,\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x17.kvstore.v1.Consistency\x12\x1a\n\x12include_tombstones\x18\x04 \x01(\x08\"-\n\x0cScanResponse\x12\x1d\n\x04rows\x18\x01 \x03(\x0b\x32\x0f.kvstore.v1.Row\"\x15\n\x13\x44\x65scribeNodeRequest\"R\n\x14\x44\x65scribeNodeResponse\x12\x13\n\x0b\x61live_count\x18\x01 \x01(\r\x12\x12\n\nis_settled\x18\x02 \x01(\x08\x12\x11\n\trow_count\x18\x03 \x01(\x04*Y\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x15\n\x11\x43ONSISTENCY_LOCAL\x10\x01\x12\x16\n\x12\x43ONSISTENCY_QUORUM\x10\x02\x32\xd7\x02\n\x0fKeyValueService\x12<\n\x05Write\x12\x18.kvstore.v1.WriteRequest\x1a\x19.kvstore.v1.WriteResponse\x12\x36\n\x03Get\x12\x16.kvstore.v1.GetRequest\x1a\x17.kvstore.v1.GetResponse\x12>\n\x05\x42\x61tch\x12\x18.kvstore.v1.BatchRequest\x1a\x19.kvstore.v1.BatchResponse0\x01\x12;\n\x04Scan\x12\x17.kvstore.v1.ScanRequest\x1a\x18.kvstore.v1.ScanResponse0\x01\x12Q\n\x0c\x44\x65scribeNode\x12\x1f.kvstore.v1.DescribeNodeRequest\x1a .kvstore.v1.DescribeNodeResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'gossiper_tools.kvstore.v1.kvstore_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CONSISTENCY']._serialized_start=668
-  _globals['_CONSISTENCY']._serialized_end=757
+  _globals['_CONSISTENCY']._serialized_start=1056
+  _globals['_CONSISTENCY']._serialized_end=1145
   _globals['_ROW']._serialized_start=55
   _globals['_ROW']._serialized_end=122
   _globals['_MUTATION']._serialized_start=124
@@ -45,14 +45,22 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETREQUEST']._serialized_end=343
   _globals['_GETRESPONSE']._serialized_start=345
   _globals['_GETRESPONSE']._serialized_end=405
-  _globals['_SCANREQUEST']._serialized_start=407
-  _globals['_SCANREQUEST']._serialized_end=512
-  _globals['_SCANRESPONSE']._serialized_start=514
-  _globals['_SCANRESPONSE']._serialized_end=559
-  _globals['_DESCRIBENODEREQUEST']._serialized_start=561
-  _globals['_DESCRIBENODEREQUEST']._serialized_end=582
-  _globals['_DESCRIBENODERESPONSE']._serialized_start=584
-  _globals['_DESCRIBENODERESPONSE']._serialized_end=666
-  _globals['_KEYVALUESERVICE']._serialized_start=760
-  _globals['_KEYVALUESERVICE']._serialized_end=1039
+  _globals['_BATCHREQUEST']._serialized_start=408
+  _globals['_BATCHREQUEST']._serialized_end=569
+  _globals['_BATCHREQUEST_PART']._serialized_start=470
+  _globals['_BATCHREQUEST_PART']._serialized_end=569
+  _globals['_BATCHRESPONSE']._serialized_start=572
+  _globals['_BATCHRESPONSE']._serialized_end=793
+  _globals['_BATCHRESPONSE_RESULT']._serialized_start=641
+  _globals['_BATCHRESPONSE_RESULT']._serialized_end=793
+  _globals['_SCANREQUEST']._serialized_start=795
+  _globals['_SCANREQUEST']._serialized_end=900
+  _globals['_SCANRESPONSE']._serialized_start=902
+  _globals['_SCANRESPONSE']._serialized_end=947
+  _globals['_DESCRIBENODEREQUEST']._serialized_start=949
+  _globals['_DESCRIBENODEREQUEST']._serialized_end=970
+  _globals['_DESCRIBENODERESPONSE']._serialized_start=972
+  _globals['_DESCRIBENODERESPONSE']._serialized_end=1054
+  _globals['_KEYVALUESERVICE']._serialized_start=1148
+  _globals['_KEYVALUESERVICE']._serialized_end=1491
 # @@protoc_insertion_point(module_scope)

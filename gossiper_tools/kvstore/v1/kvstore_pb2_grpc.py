@@ -44,6 +44,11 @@ class KeyValueServiceStub:
                 request_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.GetRequest.SerializeToString,
                 response_deserializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.GetResponse.FromString,
                 _registered_method=True)
+        self.Batch = channel.unary_stream(
+                '/kvstore.v1.KeyValueService/Batch',
+                request_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.BatchRequest.SerializeToString,
+                response_deserializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.BatchResponse.FromString,
+                _registered_method=True)
         self.Scan = channel.unary_stream(
                 '/kvstore.v1.KeyValueService/Scan',
                 request_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.ScanRequest.SerializeToString,
@@ -69,6 +74,16 @@ class KeyValueServiceServicer:
 
     def Get(self, request, context):
         """Returns the newest value of a key.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Batch(self, request, context):
+        """Runs several writes and gets concurrently, which costs less than a call for each. Each succeeds or fails as it would
+        alone, and its result is sent without waiting long for the others. If the call fails, the writes without a result
+        may still take effect. It ends with DEADLINE_EXCEEDED if a result was a timeout. If an older node replies
+        UNIMPLEMENTED, use Write and Get.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -100,6 +115,11 @@ def add_KeyValueServiceServicer_to_server(servicer, server):
                     servicer.Get,
                     request_deserializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.GetRequest.FromString,
                     response_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.GetResponse.SerializeToString,
+            ),
+            'Batch': grpc.unary_stream_rpc_method_handler(
+                    servicer.Batch,
+                    request_deserializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.BatchRequest.FromString,
+                    response_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.BatchResponse.SerializeToString,
             ),
             'Scan': grpc.unary_stream_rpc_method_handler(
                     servicer.Scan,
@@ -166,6 +186,33 @@ class KeyValueService:
             '/kvstore.v1.KeyValueService/Get',
             gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.GetRequest.SerializeToString,
             gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.GetResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Batch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/kvstore.v1.KeyValueService/Batch',
+            gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.BatchRequest.SerializeToString,
+            gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.BatchResponse.FromString,
             options,
             channel_credentials,
             insecure,

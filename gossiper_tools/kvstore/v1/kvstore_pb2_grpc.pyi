@@ -45,6 +45,12 @@ class KeyValueServiceStub:
     """
     Get: _grpc.UnaryUnaryMultiCallable[_kvstore_pb2.GetRequest, _kvstore_pb2.GetResponse]
     """Returns the newest value of a key."""
+    Batch: _grpc.UnaryStreamMultiCallable[_kvstore_pb2.BatchRequest, _kvstore_pb2.BatchResponse]
+    """Runs several writes and gets concurrently, which costs less than a call for each. Each succeeds or fails as it would
+    alone, and its result is sent without waiting long for the others. If the call fails, the writes without a result
+    may still take effect. It ends with DEADLINE_EXCEEDED if a result was a timeout. If an older node replies
+    UNIMPLEMENTED, use Write and Get.
+    """
     Scan: _grpc.UnaryStreamMultiCallable[_kvstore_pb2.ScanRequest, _kvstore_pb2.ScanResponse]
     """Streams rows in (token, key) order, which is the same on every node but differs from key order."""
     DescribeNode: _grpc.UnaryUnaryMultiCallable[_kvstore_pb2.DescribeNodeRequest, _kvstore_pb2.DescribeNodeResponse]
@@ -59,6 +65,12 @@ class KeyValueServiceAsyncStub(KeyValueServiceStub):
     """
     Get: _aio.UnaryUnaryMultiCallable[_kvstore_pb2.GetRequest, _kvstore_pb2.GetResponse]  # type: ignore[assignment]
     """Returns the newest value of a key."""
+    Batch: _aio.UnaryStreamMultiCallable[_kvstore_pb2.BatchRequest, _kvstore_pb2.BatchResponse]  # type: ignore[assignment]
+    """Runs several writes and gets concurrently, which costs less than a call for each. Each succeeds or fails as it would
+    alone, and its result is sent without waiting long for the others. If the call fails, the writes without a result
+    may still take effect. It ends with DEADLINE_EXCEEDED if a result was a timeout. If an older node replies
+    UNIMPLEMENTED, use Write and Get.
+    """
     Scan: _aio.UnaryStreamMultiCallable[_kvstore_pb2.ScanRequest, _kvstore_pb2.ScanResponse]  # type: ignore[assignment]
     """Streams rows in (token, key) order, which is the same on every node but differs from key order."""
     DescribeNode: _aio.UnaryUnaryMultiCallable[_kvstore_pb2.DescribeNodeRequest, _kvstore_pb2.DescribeNodeResponse]  # type: ignore[assignment]
@@ -82,6 +94,18 @@ class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_kvstore_pb2.GetResponse, _abc.Awaitable[_kvstore_pb2.GetResponse]]:
         """Returns the newest value of a key."""
+
+    @_abc_1.abstractmethod
+    def Batch(
+        self,
+        request: _kvstore_pb2.BatchRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_kvstore_pb2.BatchResponse], _abc.AsyncIterator[_kvstore_pb2.BatchResponse]]:
+        """Runs several writes and gets concurrently, which costs less than a call for each. Each succeeds or fails as it would
+        alone, and its result is sent without waiting long for the others. If the call fails, the writes without a result
+        may still take effect. It ends with DEADLINE_EXCEEDED if a result was a timeout. If an older node replies
+        UNIMPLEMENTED, use Write and Get.
+        """
 
     @_abc_1.abstractmethod
     def Scan(
