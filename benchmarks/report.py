@@ -16,6 +16,7 @@ from typing import Final
 
 import numpy as np
 
+from benchmarks.membership.detector_quality import ONE_SETTING, OWN_SETTINGS
 from benchmarks.peers import CASSANDRA
 from benchmarks.support.common import FLOOR, RESULTS, ROOT, Json, format_bytes, format_environment
 from benchmarks.support.digest_tables import format_all_tables, format_summary
@@ -170,15 +171,15 @@ def _compare_members(results: Json) -> list[Comparison]:
 
 
 def _compare_detectors(results: Json) -> list[Comparison]:
-    (trace,) = _select(results["detector_quality"]["traces"], title="6 s pause every minute (6 h)")
-
-    def compare(title: str, format_figure: Callable[[float], str], key: str) -> Comparison:
-        figures = {name: detector[key] for name, detector in trace["detectors"].items()}
-        return Comparison(f"{title} (synthetic trace)", "detector-quality", format_figure, figures)
-
+    titles = {ONE_SETTING: "with one setting for all six traces", OWN_SETTINGS: "if the peer is tuned to each trace"}
     return [
-        compare("False suspicions per hour if a process pauses 6 s every minute", "{:.2g}".format, "mistakes_per_hour"),
-        compare("Time to suspect that process after a crash", "{:.1f} s".format, "detection_seconds"),
+        Comparison(
+            f"Mean time to suspect a crashed process at equal mistakes, {title}",
+            "detector-quality",
+            "{:.1f} s".format,
+            results["detector_quality"]["equal_mistakes"][case]["detection_seconds"],
+        )
+        for case, title in titles.items()
     ]
 
 
