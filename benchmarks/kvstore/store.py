@@ -1,10 +1,13 @@
 """Compare the key-value store with etcd, using three local nodes each and the same clients.
 
-Usage: ``python -m benchmarks.kvstore.store [--seconds 9] [--clients 32] [--keys 10000] [--json]``
+Usage: ``python -m benchmarks.kvstore.store [--seconds 9] [--clients 64] [--keys 10000] [--json]``
 
 Both systems use plaintext. A put is acknowledged once a majority has it on disk, and a get is linearizable. The
 measurements alternate so that both see the same machine load. A batch puts 100 random keys, and is a transaction only
 in etcd. Puts are also sent to the floor in ``support/bare_store.py``.
+
+The clients make a bare gRPC call for each request, because etcd's own client does not merge requests either. In the
+last cases, they share one connection: to etcd's leader, or through an ``AsyncKeyValueClient``, which merges them.
 
 Set ``ETCD`` to the etcd executable if it is not on the PATH (Debian provides it in ``etcd-server``). Without etcd,
 only the store is measured.
@@ -20,15 +23,18 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import cycle
 from pathlib import Path
 from random import Random
 from typing import Any, Final
 
 import grpc
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 from benchmarks.support import bare_store
 from benchmarks.support.common import (
@@ -42,6 +48,7 @@ from benchmarks.support.common import (
     read_cpu_seconds,
     report_skip,
 )
+from gossiper_tools.kvstore import AsyncKeyValueClient
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster, stop_cluster
 
@@ -141,63 +148,134 @@ def _encode_request(method: str, keys: Sequence[bytes], value: bytes) -> bytes:
     return pairs[0]
 
 
-async def generate_load(cluster: Cluster, operation: str, *, clients: int, key_count: int, seconds: float) -> Json:
-    """Run ``clients`` concurrent clients that each call one node in a loop. Return throughput, latency and CPU time."""
-    channels = [grpc.aio.insecure_channel(address) for address in cluster.addresses]
-    method, rng = _METHODS[cluster.name, operation], Random(1)
-    value, rows_per_request = rng.randbytes(VALUE_BYTES), BATCH_ROWS if operation == "batches" else 1
-    requests = cycle(
-        [
-            _encode_request(method, [b"key%d" % n for n in rng.sample(range(key_count), rows_per_request)], value)
-            for _ in range(_PREPARED_ROWS // rows_per_request)
-        ]
-    )
+@dataclass(frozen=True, slots=True)
+class Case:
+    """One kind of load."""
+
+    what: str
+    clients: int
+    is_shared: bool = False
+    """Whether all clients share one connection to one node. Otherwise they are spread over the nodes."""
+
+    @property
+    def rows_per_request(self) -> int:
+        """The number of keys in each request."""
+        return BATCH_ROWS if self.what == "batches" else 1
+
+
+async def _connect(
+    stack: AsyncExitStack, cluster: Cluster, case: Case, key_count: int
+) -> list[Callable[[], Awaitable[Any]]]:
+    """Return a function for each connection, which sends the next request."""
+    method, rng = _METHODS[cluster.name, case.what], Random(1)
+    value, rows = rng.randbytes(VALUE_BYTES), case.rows_per_request
+    key_lists = [[b"key%d" % n for n in rng.sample(range(key_count), rows)] for _ in range(_PREPARED_ROWS // rows)]
+    if case.is_shared and cluster.name == "kvstore":
+        client = await stack.enter_async_context(AsyncKeyValueClient(cluster.addresses[0], plaintext=True))
+        keys = cycle([key for (key,) in key_lists])
+        return [lambda: client.get(next(keys)) if case.what == "gets" else client.put(next(keys), value)]
+    requests = cycle([_encode_request(method, key_list, value) for key_list in key_lists])
+    addresses = [await _find_leader(cluster)] if case.is_shared else cluster.addresses
+    channels = [await stack.enter_async_context(grpc.aio.insecure_channel(address)) for address in addresses]
+
+    def send(call: Callable[..., Awaitable[Any]]) -> Awaitable[Any]:
+        return call(next(requests), timeout=30, wait_for_ready=True)
+
+    return [partial(send, channel.unary_unary(method)) for channel in channels]
+
+
+async def _find_leader(cluster: Cluster) -> str:
+    """Return the address of etcd's leader. Another node would have to forward the requests."""
+    for address in cluster.addresses:
+        async with grpc.aio.insecure_channel(address) as channel:
+            reply = await channel.unary_unary("/etcdserverpb.Maintenance/Status")(b"", timeout=30, wait_for_ready=True)
+        status = _parse_fields(reply)
+        if status.get(4) == _parse_fields(status[1])[2]:  # These are `leader` and `header.member_id`.
+            return address
+    raise RuntimeError("etcd has no leader")
+
+
+def _parse_fields(message: bytes) -> dict[int, Any]:
+    """Return the fields of a protobuf message by number."""
+    return {field.field_number: field.data for field in UnknownFieldSet(Empty.FromString(message))}
+
+
+async def generate_load(cluster: Cluster, case: Case, *, key_count: int, seconds: float) -> Json:
+    """Run concurrent clients that each call one node in a loop. Return throughput, latency and CPU time."""
     latencies: list[float] = []
     deadline = 0.0
 
-    async def run_client(number: int) -> None:
-        call: Callable[..., Any] = channels[number % NODES].unary_unary(method)
+    async def run_client(send: Callable[[], Awaitable[Any]]) -> None:
         while (start_time := time.monotonic()) < deadline:
-            await call(next(requests), timeout=30, wait_for_ready=True)
+            await send()
             latencies.append(time.monotonic() - start_time)
 
-    for is_warm_up in (True, False):
-        latencies.clear()
-        start_time, cpu = time.monotonic(), read_cpu_seconds(cluster.pids)
-        deadline = start_time + (0.5 if is_warm_up else seconds)
-        await asyncio.gather(*(run_client(number) for number in range(clients)))
-    elapsed, cpu = time.monotonic() - start_time, read_cpu_seconds(cluster.pids) - cpu
-    for channel in channels:
-        await channel.close()
+    async with AsyncExitStack() as stack:
+        senders = await _connect(stack, cluster, case, key_count)
+        for is_warm_up in (True, False):
+            latencies.clear()
+            start_time, cpu, client_cpu = time.monotonic(), read_cpu_seconds(cluster.pids), time.process_time()
+            deadline = start_time + (0.5 if is_warm_up else seconds)
+            await asyncio.gather(*(run_client(senders[number % len(senders)]) for number in range(case.clients)))
+        elapsed, cpu = time.monotonic() - start_time, read_cpu_seconds(cluster.pids) - cpu
+        client_cpu = time.process_time() - client_cpu
     return {
-        "per_second": len(latencies) * rows_per_request / elapsed,
+        "per_second": len(latencies) * case.rows_per_request / elapsed,
         "median_ms": statistics.median(latencies) * 1000,
         "server_cpu_ms": cpu / len(latencies) * 1000,
+        "client_cpu_ms": client_cpu / len(latencies) * 1000,
     }
 
 
 def measure(clusters: Sequence[Cluster], *, clients: int, key_count: int, seconds: float) -> list[Json]:
     """Return the median results of several rounds, alternating between the clusters."""
+    cases = [Case(what, count) for count in (clients, 1) for what in ("puts", "gets")]
+    cases += [Case("batches", clients), Case("puts", clients, is_shared=True), Case("gets", clients, is_shared=True)]
     results = []
-    for operation, count in ("puts", clients), ("gets", clients), ("puts", 1), ("gets", 1), ("batches", clients):
-        selected = [cluster for cluster in clusters if (cluster.name, operation) in _METHODS]
+    for case in cases:
+        selected = [cluster for cluster in clusters if (cluster.name, case.what) in _METHODS]
+        if case.is_shared:
+            selected = [cluster for cluster in selected if cluster.name != FLOOR]
         rounds: dict[str, list[Json]] = {cluster.name: [] for cluster in selected}
         for _ in range(ROUNDS):
             for cluster in selected:
-                log_progress(f"{cluster.name}: {operation} with {count} clients")
-                load = generate_load(cluster, operation, clients=count, key_count=key_count, seconds=seconds / ROUNDS)
+                log_progress(f"{cluster.name}: {case.what} with {case.clients} clients")
+                load = generate_load(cluster, case, key_count=key_count, seconds=seconds / ROUNDS)
                 rounds[cluster.name].append(asyncio.run(load))
         for name, runs in rounds.items():
             medians = {key: statistics.median(run[key] for run in runs) for key in runs[0]}
-            results.append({"cluster": name, "what": operation, "clients": count, **medians})
+            results.append({"cluster": name, **asdict(case), **medians})
     return results
+
+
+def _format_results(results: Sequence[Json]) -> str:
+    etcd_rates = {
+        (case["what"], case["clients"], case["is_shared"]): case["per_second"]
+        for case in results
+        if case["cluster"] == "etcd"
+    }
+    rows = []
+    for case in results:
+        etcd_rate = etcd_rates.get((case["what"], case["clients"], case["is_shared"]))
+        sharing = "one, merging" if case["cluster"] == "kvstore" else "one, not merging"
+        rows.append(
+            case
+            | {
+                "ratio": case["per_second"] / etcd_rate if etcd_rate else "-",
+                "client": sharing if case["is_shared"] else "bare calls",
+            }
+        )
+    columns = {"what": "operation", "clients": "callers", "cluster": "system", "client": "client"}
+    columns |= {"per_second": "rows per second", "ratio": "relative to etcd", "median_ms": "median, ms"}
+    columns |= {"server_cpu_ms": "server CPU per request, ms", "client_cpu_ms": "client CPU, ms"}
+    return format_table(list(columns.values()), [[row[key] for key in columns] for row in rows])
 
 
 def main() -> None:
     """Run the benchmark and print the results."""
     parser = create_parser(__doc__)
     parser.add_argument("--seconds", type=float, default=9.0, help="duration of each case (default: %(default)s)")
-    parser.add_argument("--clients", type=int, default=32, help="number of concurrent clients (default: %(default)s)")
+    parser.add_argument("--clients", type=int, default=64, help="number of concurrent clients (default: %(default)s)")
     parser.add_argument("--keys", type=int, default=10_000, help="number of distinct keys (default: %(default)s)")
     options = parser.parse_args()
     if options.keys < BATCH_ROWS:
@@ -210,12 +288,7 @@ def main() -> None:
         else:
             clusters.append(stack.enter_context(etcd_cluster(program, Path(directory))))
         results = measure(clusters, clients=options.clients, key_count=options.keys, seconds=options.seconds)
-    etcd_rates = {(case["what"], case["clients"]): case["per_second"] for case in results if case["cluster"] == "etcd"}
-    for case in results:
-        case["ratio"] = case["per_second"] / etcd_rates[case["what"], case["clients"]] if etcd_rates else "-"
-    columns = {"what": "operation", "clients": "clients", "cluster": "system", "per_second": "rows per second"}
-    columns |= {"ratio": "relative to etcd", "median_ms": "median, ms", "server_cpu_ms": "server CPU per request, ms"}
-    text = format_table(list(columns.values()), [[case[key] for key in columns] for case in results])
+    text = _format_results(results)
     version = program and subprocess.check_output([program, "--version"], text=True).splitlines()[0].split()[-1]
     if version:
         text += f"\n\nThe version of etcd is {version}."

@@ -323,6 +323,7 @@ def test_store_serves_the_load_generator(tmp_path: Path) -> None:
     with store.store_cluster(tmp_path) as cluster:
         results = store.measure([cluster], clients=2, key_count=1000, seconds=0.3)
     assert min(result["per_second"] for result in results) > 0
+    assert [result["what"] for result in results if result["is_shared"]] == ["puts", "gets"]
 
 
 @pytest.mark.soak
