@@ -188,8 +188,8 @@ async def _find_leader(cluster: Cluster) -> str:
     """Return the address of etcd's leader. Another node would have to forward the requests."""
     for address in cluster.addresses:
         async with grpc.aio.insecure_channel(address) as channel:
-            reply = await channel.unary_unary("/etcdserverpb.Maintenance/Status")(b"", timeout=30, wait_for_ready=True)
-        status = _parse_fields(reply)
+            call: Callable[..., Any] = channel.unary_unary("/etcdserverpb.Maintenance/Status")
+            status = _parse_fields(await call(b"", timeout=30, wait_for_ready=True))
         if status.get(4) == _parse_fields(status[1])[2]:  # These are `leader` and `header.member_id`.
             return address
     raise RuntimeError("etcd has no leader")
@@ -197,7 +197,8 @@ async def _find_leader(cluster: Cluster) -> str:
 
 def _parse_fields(message: bytes) -> dict[int, Any]:
     """Return the fields of a protobuf message by number."""
-    return {field.field_number: field.data for field in UnknownFieldSet(Empty.FromString(message))}
+    fields: Any = UnknownFieldSet(Empty.FromString(message))  # The stubs do not declare it as iterable.
+    return {field.field_number: field.data for field in fields}
 
 
 async def generate_load(cluster: Cluster, case: Case, *, key_count: int, seconds: float) -> Json:
