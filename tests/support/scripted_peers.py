@@ -85,6 +85,8 @@ class ScriptedNode:
         self.refusing: set[str] = set()
         self.watched: set[str] = set()
         self.health_scores: dict[str, int] = {}
+        self.get_checksum: Callable[[], int | None] = lambda: None
+        """The function that returns the checksum in the heartbeats of the peers."""
         self.effects: list[tuple[float, NodeEffect]] = []
         """All effects, each with its time."""
         self.timer_count = 0
@@ -153,7 +155,8 @@ class ScriptedNode:
         if isinstance(event, RoundDue):
             self.schedule(self.table.local.interval_seconds, event)
             for peer in sorted(self.watched - self.silent - self.refusing):
-                heartbeat = Heartbeat(build_sender(peer), self.peer_heartbeat, self.health_scores.get(peer, 0))
+                score = self.health_scores.get(peer, 0)
+                heartbeat = Heartbeat(build_sender(peer), self.peer_heartbeat, score, checksum=self.get_checksum())
                 self.schedule(LATENCY_SECONDS, HeartbeatReceived(peer, heartbeat))
         return effects
 
