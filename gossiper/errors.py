@@ -150,8 +150,8 @@ class PeerProtocolError(GossipError):
     Args:
         reason: The reason code, which is also used as a metric label. It is one of ``malformed``, ``too_large``,
             ``cluster_mismatch``, ``failure_detection``, ``protocol_version``, ``own_endpoint``, ``wrong_receiver``,
-            ``invalid_field``, ``invalid_generation``, ``invalid_heartbeat``, ``not_allowed``, ``not_running`` and
-            ``came_back``.
+            ``invalid_field``, ``invalid_generation``, ``invalid_heartbeat``, ``not_allowed``, ``not_running``,
+            ``wrong_dictionary`` and ``came_back``.
         detail: A human-readable description of the problem.
     """
 

@@ -91,6 +91,7 @@ class _OtherMembers:
         self.seed = names[0]
         engine = create_engine(self.seed, states, now)
         self._state, self._exchange = engine.state, engine.digests
+        self._state.sender = replace(self._state.sender, reads_packed=False)  # These members keep no sessions.
 
     def read_member_seconds(self) -> float:
         """Return the CPU time of this process, without the time that it spent playing the other members."""

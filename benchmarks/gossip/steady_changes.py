@@ -75,8 +75,13 @@ class _ChangingCluster(ConvergedCluster):
         """For each owner and observer, the times at which a value was published and received."""
 
     def _choose_fault(self, message: Crossing) -> Fault:
-        self.totals.update(bytes=len(message.data), gzip_bytes=count_sent_bytes(message.data))
+        self.totals.update(gzip_bytes=count_sent_bytes(message.data))
         return super()._choose_fault(message)
+
+    def count_unpacked_bytes(self) -> float:
+        """Return the bytes that all members have sent, before packing. The network sees only packed messages."""
+        samples = (sample for member in self.members for sample in member.metrics.snapshot())
+        return sum(value for name, value in samples if name.startswith("gossiper_message_bytes") and "sent" in name)
 
     def _record_change(self, observer: str, event: StateChanged) -> None:
         if self._key in event.keys:
@@ -112,8 +117,10 @@ async def measure(nodes: int, period_seconds: int, variant: str) -> Json:
         await asyncio.sleep(WARM_UP_SECONDS)
         start_time = cluster.now()
         cluster.totals.clear()
+        earlier_bytes = cluster.count_unpacked_bytes()
         await asyncio.sleep(MEASURED_SECONDS)
-        result: Json = {name: total / nodes / MEASURED_SECONDS for name, total in cluster.totals.items()}
+        totals = {"bytes": cluster.count_unpacked_bytes() - earlier_bytes, **cluster.totals}
+        result: Json = {name: total / nodes / MEASURED_SECONDS for name, total in totals.items()}
         changes = [
             (owner, at) for owner, times in cluster.publish_times.items() for at in times.values() if at >= start_time
         ]

@@ -9,10 +9,9 @@ from typing import Final
 import pytest
 from members import DROP_FAULT, Members, cluster_of
 
-from gossiper.core.model.messages import SynForm
+from gossiper.core.model.messages import GossipDigestSyn, SynForm
 from gossiper.testing import VirtualClock
 from gossiper.wire import codec
-from peerkit.rpc.fake_network import Crossing, Fault
 
 #: The endpoint of each member, its gossip interval, and the lead of its clock in seconds.
 MEMBERS: Final = (
@@ -27,7 +26,9 @@ MEMBERS: Final = (
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["monitors", "heartbeats"])
 @cluster_of(0)
-async def test_mixed_members_converge_and_then_exchange_changes_without_digests(cluster: Members, mode: str) -> None:
+async def test_mixed_members_converge_and_then_exchange_changes_without_digests(
+    cluster: Members, mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for endpoint, interval_seconds, lead_seconds in MEMBERS:
         clock = VirtualClock(offset_seconds=lead_seconds)
         await cluster.start_node(endpoint, clock=clock.now, interval_seconds=interval_seconds, failure_detection=mode)
@@ -35,12 +36,13 @@ async def test_mixed_members_converge_and_then_exchange_changes_without_digests(
     await cluster.assert_stays_converged()
     forms: Counter[SynForm] = Counter()
 
-    def count_syns_and_drop_rumours(crossing: Crossing) -> Fault | None:
-        if crossing.is_request and crossing.method == "syn":
-            forms[codec.decode_syn(crossing.data).form] += 1
-        return DROP_FAULT if crossing.method == "rumour" else None
+    def decode_and_count(data: bytes) -> GossipDigestSyn:
+        syn = codec.decode_syn(data)
+        forms[syn.form] += 1
+        return syn
 
-    cluster.network.faults = count_syns_and_drop_rumours
+    monkeypatch.setitem(codec.DECODERS, "syn", decode_and_count)
+    cluster.network.faults = lambda crossing: DROP_FAULT if crossing.method == "rumour" else None
     for number in range(20):
         await cluster.nodes[number % len(MEMBERS)].publish({"counter": str(number)})
         await asyncio.sleep(1)
