@@ -18,7 +18,7 @@ import numpy as np
 
 from benchmarks.peers import CASSANDRA
 from benchmarks.support.common import FLOOR, RESULTS, ROOT, Json, format_bytes, format_environment
-from benchmarks.support.digest_tables import format_all_tables, format_summary
+from benchmarks.support.digest_tables import format_all_tables, format_summary, wrap_text
 from benchmarks.support.engines import MONITORS
 from benchmarks.support.plots import (
     Series,
@@ -29,6 +29,7 @@ from benchmarks.support.plots import (
     draw_spread,
     group_by_peer,
 )
+from benchmarks.support.rolling_restart import describe_rolling_restart
 from benchmarks.support.states import Difference
 
 DOCUMENTS: Final = (ROOT / "docs" / "measured.md", ROOT / "benchmarks" / "README.md", ROOT / "README.md")
@@ -273,7 +274,8 @@ def build_sections(results: Json) -> dict[str, str]:
     # The stored run has summaries of every size and kind of address, which would be too long for the page.
     cases = results["digests"]["cases"]
     summaries = [f"```text\n{format_summary(_select(cases, members=1000), kind)}\n```" for kind in ("ipv4", "dns")]
-    texts["digests"] = "\n\n".join([*summaries, format_all_tables(cases)])
+    restart = wrap_text(describe_rolling_restart(results["digests"]["rolling_restart"]))
+    texts["digests"] = "\n\n".join([*summaries, restart, format_all_tables(cases)])
     sections = {name: f"{text}\n\n> {format_environment(results[name]['environment'])}" for name, text in texts.items()}
     return sections | {"overview": build_overview(results), "summary": build_summary(results)}
 

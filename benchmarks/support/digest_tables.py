@@ -11,8 +11,9 @@ from benchmarks.peers import CASSANDRA
 from benchmarks.support.common import Json, format_compression, format_table
 from benchmarks.support.engines import MODES, MONITORS
 from benchmarks.support.states import ADDRESSES, SKEWED_SHARE, draw_endpoint
-from gossiper.core.exchange.rounds import IDLE_ROUNDS
+from gossiper.core.exchange.rounds import TURN_ROUNDS
 from gossiper.transport.grpc import COMPRESSION_THRESHOLD_BYTES
+from peerkit.text import format_count
 
 HANDSHAKE: Final = ("syn", "ack", "ack2")
 RATE_UNIT: Final = "per member and second, modelled"
@@ -20,14 +21,14 @@ RECORDED_CASSANDRA: Final = f"{CASSANDRA.title}, recorded"
 LINE_CHARACTERS: Final = 100
 
 SUMMARY_LEGEND: Final = f"""\
-Bytes as sent, without transport headers. Only gossiper compresses (gzip, from {COMPRESSION_THRESHOLD_BYTES} bytes).
+Bytes as sent, without transport headers. Only gossiper compresses.
 Syn, Ack and Ack2 add up all such messages until two nodes agree. A total with /s is per member and second, at
-one exchange per second (idle gossiper: one in {IDLE_ROUNDS} s). gossiper's totals include the reply to an Ack2, and
-the heartbeats, which it streams to one peer instead of gossiping them."""
+one exchange per second (idle gossiper: one in {TURN_ROUNDS} s). gossiper's totals include receipts and heartbeats."""
 LEGEND: Final = f"""\
-Each cell gives the payload before → after gzip, without the headers of gRPC, TLS, TCP and IP. gossiper compresses
-messages of {COMPRESSION_THRESHOLD_BYTES} bytes or more. Cassandra does not compress within a data center, so its second
-figure only shows what the same compression would save. If members have DNS names, it gossips their IPv4 addresses.
+Each cell gives the payload before → after compression, without the headers of gRPC, TLS, TCP and IP. gossiper packs
+small messages against what both nodes know, and uses gzip for the others from {COMPRESSION_THRESHOLD_BYTES} bytes.
+Cassandra does not compress within a data center, so its second figure only shows what that gzip would save. If members
+have DNS names, it gossips their IPv4 addresses.
 
 With monitors, which is the default, each member streams its heartbeat to one peer. With heartbeats, all members gossip
 all heartbeats, as in Cassandra. Cassandra publishes its load every 60 s, so it is never idle in practice.
@@ -38,7 +39,8 @@ for `LOAD`, and for any key that changes more than about once a second in the wh
 
 In a join, one node knows only itself, and the other knows all members. Cassandra's figure is the one exchange that the
 seed starts with the newcomer, without the shadow round. After a restart, only the node that starts the exchange knows
-the new generation of a third member."""
+the new generation of a third member. gossiper's first request in a join is not packed, because it is a first call. In
+the other scenarios, the two nodes are neighbors that have exchanged digests before."""
 
 
 def format_summary(cases: list[Json], addresses: str) -> str:
@@ -60,15 +62,18 @@ def format_summary(cases: list[Json], addresses: str) -> str:
         f"Assumed: scattered {ADDRESSES[addresses]}, uptimes from minutes to a year, {SKEWED_SHARE:.0%} skewed clocks. "
         f"A member has seven fixed values, and one of {cases[0]['value_bytes']:,} bytes (random digits) that changes."
     )
+    if "metadata_keys" in cases[0]:
+        assumptions += f" All also publish the {format_count(cases[0]['metadata_keys'], 'value')} of --metadata."
     if addresses == "dns":
         assumptions += f" A name looks like {draw_endpoint('dns', Random(1))}. Cassandra gossips IPv4 addresses."
     else:
         assumptions += " DNS names cost gossiper more: try --addresses dns."
     conclusion = _format_conclusion([(ours[key], theirs[key]) for key in theirs], len(ours))
-    return "\n\n".join([_wrap(assumptions), table, _wrap(SUMMARY_LEGEND), _wrap(conclusion)])
+    return "\n\n".join([wrap_text(assumptions), table, wrap_text(SUMMARY_LEGEND), wrap_text(conclusion)])
 
 
-def _wrap(text: str) -> str:
+def wrap_text(text: str) -> str:
+    """Return ``text`` in lines that are no wider than the summary."""
     return textwrap.fill(text, LINE_CHARACTERS, break_on_hyphens=False)
 
 
@@ -114,7 +119,7 @@ def _format_conclusion(pairs: list[tuple[Json, Json]], case_count: int) -> str:
 
 
 def format_all_tables(cases: list[Json]) -> str:
-    """Return a Markdown table for each scenario, with every system before and after gzip, and the legend."""
+    """Return a Markdown table for each scenario, with every system before and after compression, and the legend."""
     sizes = sorted({case["members"] for case in cases})
     cells: dict[str, dict[str, dict[int, str]]] = {}
     for case in sorted(cases, key=lambda case: list(ADDRESSES).index(case["addresses"])):

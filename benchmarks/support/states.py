@@ -53,11 +53,12 @@ ADDRESSES: Final = {"ipv4": "IPv4 addresses", "ipv6": "IPv6 addresses", "dns": "
 
 
 class Cluster(NamedTuple):
-    """The number of members, their kind of address, and the size of the value that each of them changes."""
+    """The number of members, their kind of address, the size of the value that each changes, and their other values."""
 
     members: int
     addresses: str = "ipv4"
     value_bytes: int = LOAD_BYTES
+    metadata: tuple[tuple[str, str], ...] = ()
 
 
 class Difference(StrEnum):
@@ -196,7 +197,9 @@ def _build_members(cluster: Cluster) -> list[Json]:
         skew = rng.randint(-SKEW_SECONDS_MAX, SKEW_SECONDS_MAX) if rng.random() < SKEWED_SHARE else 0
         # A generation is a whole second, so a heartbeat may be one tick behind what the clock predicts.
         generation = EPOCH_SECONDS + skew - age - rng.randrange(2)
-        entry = {"endpoint": name, "generation": generation, "heartbeat": age, "values": build_values(node, name, rng)}
+        metadata = [{"key": key, "version": version_of(1, 0), "value": value} for key, value in cluster.metadata]
+        values = [*metadata, *build_values(node, name, rng)]
+        entry = {"endpoint": name, "generation": generation, "heartbeat": age, "values": values}
         members.append(_publish_load(entry, age - rng.randrange(25, 45), cluster.value_bytes))
     return members
 

@@ -14,7 +14,9 @@ import re
 import subprocess
 import sys
 import time
+from itertools import batched
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -29,11 +31,16 @@ from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST
 from benchmarks.replication import ring_repair, shared_map
 from benchmarks.support import process_cluster
 from benchmarks.support.common import RESULTS, ROOT, print_result, read_cpu_seconds
-from benchmarks.support.engines import HEARTBEATS, MODES, MONITORS, EnginePair, count_bytes, count_sent_bytes
+from benchmarks.support.engines import HEARTBEATS, MODES, MONITORS, EnginePair, count_bytes
 from benchmarks.support.members import imitate_cassandra
 from benchmarks.support.repair_trials import call_isolated
-from benchmarks.support.states import ADDRESSES, Cluster, Difference, build_snapshot
+from benchmarks.support.rolling_restart import measure_rolling_restart
+from benchmarks.support.states import ADDRESSES, Cluster, Difference, build_join_snapshot, build_snapshot
+from gossiper.core.model.messages import Request
+from gossiper.metrics import GossipMetrics
 from gossiper.testing import run as run_virtual
+from gossiper.transport.base import MessageCoder
+from gossiper.wire import codec
 
 #: The deadline of a benchmark. One that takes 20 s alone has taken 100 s beside tests that run many processes.
 RUN_SECONDS_MAX = 400
@@ -151,7 +158,7 @@ def load_stored_digests(addresses: str = "ipv4") -> dict[tuple[str, int, str], d
 @pytest.mark.parametrize("members", [100, 1000, pytest.param(10_000, marks=pytest.mark.soak)])
 def test_different_nodes_send_no_more_than_cassandra(members: int, title: str) -> None:
     pair = EnginePair(build_snapshot(Cluster(members), Difference.ALL_VALUES), MODES[title])
-    sent_bytes = sum(count_sent_bytes(message.data) for message in pair.synchronize())
+    sent_bytes = sum(message.sent_bytes for message in pair.synchronize())
     assert pair.is_converged()
     assert sent_bytes <= load_stored_digests()["All members differ", members, CASSANDRA.title]["bytes"]
 
@@ -236,6 +243,91 @@ def test_records_of_another_value_size_are_not_shown() -> None:
     assert syn + ack + ack2 == case["bytes"] - 2, "the rest is the receipt"
 
 
+@pytest.mark.parametrize("addresses", ADDRESSES)
+def test_ten_members_send_less_than_cassandra_in_every_scenario(addresses: str) -> None:
+    stored, scenarios = (
+        load_stored_digests(addresses),
+        [*digests.list_scenarios([60, 10]), *digests.MEMBERSHIP_SCENARIOS],
+    )
+    for case in digests.measure_gossiper(scenarios, Cluster(10, addresses), MONITORS):
+        assert case["gzip_bytes"] < stored[case["scenario"], 10, CASSANDRA.title]["bytes"], case["scenario"]
+
+
+async def test_join_is_counted_as_the_transport_sends_it() -> None:
+    pair = EnginePair(build_join_snapshot(Cluster(10)), "monitors")
+    messages, sizes = pair.synchronize(), list[int]()
+    caller, callee = MessageCoder(GossipMetrics()), MessageCoder(GossipMetrics())
+
+    async def replay(request: Request, reply_data: bytes) -> None:
+        async def transmit(kind: str, data: bytes) -> bytes:
+            reply = callee.handle_request(lambda _: codec.decode_reply_to(request, reply_data), kind, data, "")
+            sizes.extend((len(data), len(reply)))
+            return reply
+
+        await caller.send(pair._responder.state.endpoint, request, transmit)
+
+    for message, reply in batched(messages, 2, strict=True):
+        await replay(codec.DECODERS[message.kind](message.data), reply.data)
+    assert sizes == [message.sent_bytes for message in messages]
+    assert sizes[0] == len(messages[0].data)
+
+
+def test_rolling_restart_stays_within_its_byte_budget() -> None:
+    result = run_virtual(measure_rolling_restart())
+    assert result["sent_bytes"] / 2 < result["by_method"]["rumour"] < result["sent_bytes"] <= 175_000
+
+
+def test_metadata_adds_its_bytes_and_hides_the_records(tmp_path: Path) -> None:
+    (path := tmp_path / "metadata.txt").write_text(f"zone={Random(1).randbytes(500).hex()}\n")
+    result = json.loads(run_digests_without_java("--members=10", f"--metadata={path}", "--json"))
+    cases = {case["scenario"]: case for case in result["cases"]}
+    assert {case["peer"] for case in result["cases"]} == {MONITORS}
+    for scenario, copies in (digests.RESTART, 1), (digests.JOIN, 9), (digests.ALL_DIFFER, 0):
+        stored = load_stored_digests()[scenario.title, 10, MONITORS]
+        assert (cases[scenario.title]["bytes"] - stored["bytes"]) // 1000 == copies
+    assert result["rolling_restart"]["sent_bytes"] > 400_000
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_metadata_file_means_the_same_on_every_system(encoding: str, newline: str, tmp_path: Path) -> None:
+    text = "city = Zürich\n\n# a comment\nurl=/?a=b#c\nempty=\n"
+    (path := tmp_path / "metadata.txt").write_text(text, encoding, newline=newline)
+    assert digests.parse_options([f"--metadata={path}"]).metadata == (
+        ("city", "Zürich"),
+        ("url", "/?a=b#c"),
+        ("empty", ""),
+    )
+
+
+@pytest.mark.parametrize(
+    ("content", "key_word"),
+    [
+        (None, "cannot read"),
+        (b"# nothing", "no line"),
+        (b'a=1\n{"b": "2"}', "line 2"),
+        (b"a=1\na=2", "repeats"),
+        (b"a=\xff", "UTF-8"),
+        (b"a b=1", "invalid key"),
+        (b"STATUS=1", "reserved"),
+        (b"DC=1", "datacenter"),
+        (b"LOAD=1", "--value-bytes"),
+        pytest.param(b"a=" + bytes(17_000), "too large", id="large value"),
+        pytest.param(b"#" * 2_000_000, "at most", id="large file"),
+    ],
+)
+def test_invalid_metadata_gets_one_error(
+    content: bytes | None, key_word: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "metadata.txt"
+    if content is not None:
+        path.write_bytes(content)
+    with pytest.raises(SystemExit, match="2"):
+        digests.parse_options([f"--metadata={path}"])
+    _usage, error = capsys.readouterr().err.splitlines()
+    assert key_word in error.partition(f"{path}: ")[2]
+
+
 def test_dns_names_lose_to_cassandra_before_gzip() -> None:
     (case,) = digests.measure_gossiper([digests.RESTART], Cluster(1000, "dns"), MONITORS)
     cassandra = load_stored_digests("dns")[digests.RESTART.title, 1000, CASSANDRA.title]
@@ -286,6 +378,7 @@ def test_model_of_steady_changes_agrees_with_complete_members(title: str, varian
     (modelled,) = digests.measure_gossiper(digests.list_scenarios([10])[:1], Cluster(30), title)
     measured = run_virtual(steady_changes.measure(30, 10, variant))
     assert modelled["bytes"] == pytest.approx(measured["bytes"], rel=0.2)
+    assert modelled["gzip_bytes"] == pytest.approx(measured["gzip_bytes"], rel=0.2)
     assert 1 < measured["median_seconds"] <= measured["max_seconds"] < 20
 
 
