@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from random import Random
 
 import pytest
 from members import Members, cluster_of
@@ -43,8 +44,9 @@ async def test_loss_of_large_packets_is_reported(cluster: Members, caplog: pytes
 
     def drop_large_packets(crossing: Crossing) -> Fault | None:
         is_on_link = {crossing.origin, crossing.destination} == {a.endpoint, b.endpoint}
-        # In a cluster of three, a probe has at most 39 bytes, and a SYN at least 47.
-        return Fault(FaultKind.DROP) if is_on_link and len(crossing.data) > 43 else None
+        # In a cluster of three, a packed SYN is as small as a probe, so the kind of request stands for its size.
+        is_large = crossing.method not in {"echo_request", "watch"}
+        return Fault(FaultKind.DROP) if is_on_link and is_large else None
 
     await asyncio.sleep(40)
     assert count_warnings(caplog, "") == 0
@@ -91,7 +93,7 @@ async def test_member_that_gets_no_large_packet_is_reported_in_a_larger_cluster(
         return Fault(FaultKind.DROP) if is_on_link and len(crossing.data) > 1_400 else None
 
     cluster.network.faults = drop_large_packets
-    await publisher.publish({f"key{number}": "v" * 900 for number in range(3)})
+    await publisher.publish({f"key{number}": Random(number).randbytes(900).hex() for number in range(3)})
     await cluster.wait_until(lambda: count_warnings(caplog, "MTU") > 0, timeout_seconds=300)
 
 

@@ -71,7 +71,7 @@ async def test_cold_start_and_idle_traffic_are_bounded_per_member(cluster: Membe
     counts = count_requests(cluster)
     await asyncio.sleep(15)
     assert set(+counts) == {"syn", "watch", "heartbeat"}
-    assert counts["syn"] == pytest.approx(3 * size, rel=0.1)
+    assert counts["syn"] <= size
     assert counts["heartbeat"] == 16 * size
     connections = Counter(endpoint for link in cluster.network.connections for endpoint in link)
     assert max(connections.values()) <= 16

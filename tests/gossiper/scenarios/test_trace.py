@@ -111,7 +111,7 @@ def test_fanout_multiplies_the_exchanges_only_while_views_differ(state: str, mon
         monkeypatch.setattr(LocalHealth, "is_overloaded", state == "overloaded")
         counts = await count_requests(cluster, 20, is_busy=state != "idle")
         for member in members:
-            expected = 20 * member.config.fanout if state == "busy" else 4
+            expected = {"busy": 20 * member.config.fanout, "overloaded": 4, "idle": 1}[state]
             # Some rounds also call the seed.
             assert 0.75 * expected <= counts[member.endpoint, "syn"] <= expected + (12 if state == "busy" else 4)
 

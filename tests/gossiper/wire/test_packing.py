@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
@@ -31,7 +30,6 @@ STATE = EndpointState(A, GENERATION, 1000, 2, 0, 16, tuple((key, VersionedValue(
 RUMOUR = Rumour(CALLER, (STATE,), receiver=HOST_B)
 DATA = codec.encode(RUMOUR)
 PACKED = packing.pack_request(RUMOUR, DATA, SESSION)
-KNOWN = HOST_B.encode() + SESSION
 
 
 def test_recorded_request_keeps_its_meaning() -> None:
@@ -39,20 +37,19 @@ def test_recorded_request_keeps_its_meaning() -> None:
     sample = {
         key: bytes.fromhex(text) for key, text in map(str.split, (SAMPLES / "packing.txt").read_text().splitlines())
     }
-    assert packing.unpack(sample["rumour"], KNOWN) == DATA
-    assert sample["rumour"].endswith(packing.compute_session_id(SESSION))
+    assert packing.unpack_request(sample["rumour"], HOST_B, SESSION) == DATA
     assert sample["words"] == packing._WORDS
 
 
 def test_rumour_of_a_join_shrinks_to_less_than_half() -> None:
-    assert packing.unpack(PACKED, KNOWN) == DATA
+    assert packing.unpack_request(PACKED, HOST_B, SESSION) == DATA
     assert len(PACKED) < 0.45 * len(DATA)
 
 
 def test_request_without_a_receiver_unpacks_for_any_host_id() -> None:
     rumour = replace(RUMOUR, receiver="")
     data = codec.encode(rumour)
-    assert packing.unpack(packing.pack_request(rumour, data, SESSION), HOST_A.encode() + SESSION) == data
+    assert packing.unpack_request(packing.pack_request(rumour, data, SESSION), HOST_A, SESSION) == data
 
 
 def test_packed_message_is_a_valid_one_of_every_type() -> None:
@@ -61,13 +58,21 @@ def test_packed_message_is_a_valid_one_of_every_type() -> None:
 
 
 @pytest.mark.parametrize(
-    "known",
-    [KNOWN.replace(b"shop", b"shoe"), HOST_A.encode() + SESSION, KNOWN.replace(b"0.1:", b"0.3:"), SESSION, b""],
-    ids=["cluster", "host id", "caller", "no host id", "no session"],
+    ("host_id", "session"),
+    [
+        pytest.param(HOST_B, SESSION.replace(b"shop", b"shoe"), id="cluster"),
+        pytest.param(HOST_A, SESSION, id="host id"),
+        pytest.param(HOST_B, SESSION.replace(b"0.1:", b"0.3:"), id="caller"),
+        pytest.param(HOST_B, packing.build_session(CALLER, replace(CALLEE, generation=GENERATION + 1)), id="callee"),
+        pytest.param("", SESSION, id="no host id"),
+        pytest.param(HOST_B, b"", id="no session"),
+    ],
 )
-def test_message_does_not_unpack_to_other_names(known: bytes) -> None:
+def test_request_does_not_unpack_to_other_names(host_id: str, session: bytes) -> None:
+    # The id of a session is too short to be relied on.
+    packed = PACKED[: -packing.SESSION_ID_BYTES] + packing.compute_session_id(session)
     with pytest.raises(PeerProtocolError, match="wrong_dictionary"):
-        packing.unpack(PACKED, known)
+        packing.unpack_request(packed, host_id, session)
 
 
 def test_damaged_message_is_rejected_or_unchanged() -> None:
@@ -75,23 +80,22 @@ def test_damaged_message_is_rejected_or_unchanged() -> None:
     for index in range(len(packing.PREFIX), len(PACKED)):
         for damaged in PACKED[:index], PACKED[:index] + rng.randbytes(1) + PACKED[index + 1 :]:
             with suppress(PeerProtocolError):
-                assert packing.unpack(damaged, KNOWN) == DATA
+                assert packing.unpack_request(damaged, HOST_B, SESSION) == DATA
 
 
 @pytest.mark.parametrize("size", [SMALL_REQUEST_BYTES, SMALL_REQUEST_BYTES + 1, 5_000_000])
 def test_message_unpacks_to_no_more_than_a_server_admits_unmeasured(size: int) -> None:
     data = bytes(size)
-    content = zlib.crc32(data).to_bytes(4) + zlib.compress(data, wbits=-zlib.MAX_WBITS)
-    packed = gossip_pb2.Packed(content=content).SerializeToString()
+    packed = packing.pack_request(RUMOUR, data, SESSION)
     if size <= SMALL_REQUEST_BYTES:
-        assert packing.unpack(packed, KNOWN) == data
+        assert packing.unpack_request(packed, HOST_B, SESSION) == data
     else:
         with pytest.raises(PeerProtocolError):
-            packing.unpack(packed, KNOWN)
+            packing.unpack_request(packed, HOST_B, SESSION)
 
 
 @pytest.mark.parametrize(
     "data", [b"", b"\x08\x01", Random(1).randbytes(100), bytes(packing.UNPACKED_BYTES_MAX + 1)], ids=len
 )
 def test_reply_that_is_tiny_random_or_large_stays_unpacked(data: bytes) -> None:
-    assert packing.pack_reply(data, KNOWN) == data
+    assert packing.pack_reply(data, SESSION) == data
