@@ -371,3 +371,13 @@ async def test_forked_child_merges_in_threads_of_its_own(setup: Setup) -> None:
     command = [sys.executable, "-c", FORK_PROGRAM, setup.node.addresses.clients]
     await asyncio.to_thread(subprocess.run, command, check=True, timeout=120)
     assert setup.arrivals[b"key"] == 80
+
+
+async def test_burst_of_thousands_of_gets_waits_in_the_client(setup):
+    start = await setup.connect(is_async=True, timeout_seconds=300)
+    first = await setup.block_queue(start, "get")
+    gets = [start("get", b"key") for _ in range(2_500)]
+    await asyncio.sleep(0)
+    setup.gates[b"held first"].set()
+    await first
+    assert await asyncio.gather(*gets) == [None] * len(gets)
