@@ -7,7 +7,7 @@ import pytest
 from replicated_dicts import in_cluster
 
 from antientropy import AsyncShardedStore, MemoryRowStore, ShardedStore, ShardedStoreError
-from antientropy.sharding import replica
+from antientropy.sharding import coordinator, replica
 from gossiper import Gossiper
 
 CARTS = {f"cart{number}": f"items{number}" for number in range(200)} | {7: 8, b"\xffs": b"", "7": ""}
@@ -107,6 +107,29 @@ def test_scan_of_a_small_store_on_many_members_reads_many_partitions_in_one_call
         cluster.network.faults = lambda call: calls.append(call) if "ClusterService" in call.service else None
         assert {key: value async for key, value in carts.scan()} == CARTS
         assert 0 < len(calls) < 150
+
+
+@pytest.mark.slow
+def test_scan_discards_few_rows_if_their_keys_help_to_fill_the_pages(monkeypatch):
+    for module in replica, coordinator:
+        monkeypatch.setattr(module, "RESULT_BYTES_MAX", 100)
+    rows, counts = {f"customer {number:040}": "x" for number in range(1_000)}, []
+    scan_part = coordinator.Coordinator._scan_part
+
+    async def count_rows(*args, **options):
+        page, end = await scan_part(*args, **options)
+        counts.append(len(page))
+        return page, end
+
+    monkeypatch.setattr(coordinator.Coordinator, "_scan_part", count_rows)
+
+    @in_cluster
+    async def _(cluster):
+        carts, *_ = (await start(cluster, 4)).values()
+        await asyncio.sleep(30)
+        await carts.write(rows)
+        assert {key: value async for key, value in carts.scan()} == rows
+        assert sum(counts) < 1.25 * len(rows)
 
 
 def test_blocking_store_names_a_function_of_the_wrong_kind():
