@@ -38,6 +38,7 @@ class GossipEngine(MembershipEngine):
         saved_runs: Mapping[str, RunRecord] = MappingProxyType({}),
     ) -> None:
         super().__init__(config, rng=rng, now=now)
+        self.schedule.needs_replies = min_members > 1
         self._coordination = Coordination(CoreInterface(self), rng, min_members=min_members, saved_runs=saved_runs)
         self.leadership = self._coordination.leadership
         self.scheduler = self._coordination.scheduler

@@ -407,6 +407,17 @@ async def test_leader_that_reaches_its_majority_through_one_peer_stays(cluster: 
     await cluster.heal()
 
 
+@cluster_of(5, metadata=WORKERS, min_members=3)
+async def test_idle_leader_does_not_depend_on_the_peer_that_replied_last(cluster: Members) -> None:
+    leader, _ = await elect(cluster)
+    await asyncio.sleep(30)
+    freshness, ages = leader._runner.engine.freshness, []
+    for _ in range(120):
+        await asyncio.sleep(0.25)
+        ages.append(now() - freshness.replied_at)
+    assert max(ages) <= 5.1, "the call to that peer must remain a second attempt"
+
+
 @cluster_of(2, metadata=WORKERS, min_members=2)
 async def test_leader_says_why_it_resigns(cluster: Members, caplog: pytest.LogCaptureFixture) -> None:
     leader, _ = await elect(cluster)
