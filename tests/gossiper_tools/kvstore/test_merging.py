@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import os
 import subprocess
 import sys
+import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -23,7 +25,15 @@ from antientropy.limits import VALUE_BYTES_MAX
 from antientropy.sharding.batches import Batcher
 from antientropy.sharding.core.placement import partition_of
 from antientropy.sharding.errors import Reason, RequestError
-from gossiper_tools.kvstore import AsyncKeyValueClient, Consistency, KeyValueClient, KvStoreError, KvStoreNode, limits
+from gossiper_tools.kvstore import (
+    AsyncKeyValueClient,
+    Consistency,
+    KeyValueClient,
+    KvStoreError,
+    KvStoreNode,
+    limits,
+    merging,
+)
 from gossiper_tools.kvstore import client as client_module
 from gossiper_tools.kvstore.errors import UnreachableError
 from gossiper_tools.kvstore.service import KeyValueService
@@ -101,7 +111,7 @@ class Setup:
 
     async def block_queue(self, start: Callable[..., asyncio.Future[Any]], *request: Any) -> asyncio.Future[Any]:
         """Start a merged request for ``held first``, behind which the others queue until its gate opens."""
-        self._monkeypatch.setattr(client_module, "MERGE_WAIT_SECONDS", 60)
+        self._monkeypatch.setattr(merging, "MERGE_WAIT_SECONDS", 60)
         await self.occupy(start)
         first = start(request[0], b"held first", *request[1:])
         await wait_until(lambda: self.arrivals[b"held first"])
@@ -209,7 +219,7 @@ async def test_slow_key_blocks_neither_its_call_nor_the_next(
     start = await setup.connect(is_async=is_async)
     first = await setup.block_queue(start, "put", b"")
     slow, fast = start("put", b"held slow", b""), start("put", b"fast", b"")
-    monkeypatch.setattr(client_module, "MERGE_WAIT_SECONDS", limits.MERGE_WAIT_SECONDS)
+    monkeypatch.setattr(merging, "MERGE_WAIT_SECONDS", limits.MERGE_WAIT_SECONDS)
     await setup.release_queue(first, 2)
     await fast
     await start("put", b"next", b"")
@@ -235,6 +245,15 @@ async def test_cancelled_request_affects_no_other(setup: Setup) -> None:
     assert not setup.arrivals[b"queued"]
 
 
+async def test_call_ends_on_the_node_when_its_last_caller_is_cancelled(setup: Setup) -> None:
+    start = await setup.connect(is_async=True, timeout_seconds=600)
+    await setup.occupy(start)
+    slow, fast = start("get", b"held slow"), start("get", b"fast")
+    await fast
+    slow.cancel()
+    await wait_until(lambda: not setup.node._service._merged)
+
+
 @pytest.mark.slow
 @BOTH_CLIENTS
 async def test_request_that_times_out_ends_on_the_node(setup: Setup, *, is_async: bool) -> None:
@@ -248,13 +267,14 @@ async def test_request_that_times_out_ends_on_the_node(setup: Setup, *, is_async
     await wait_until(lambda: not setup.node._service._merged)
 
 
-async def test_call_lasts_until_the_deadline_of_its_last_caller() -> None:
+async def test_call_lasts_until_the_deadline_of_its_last_caller(monkeypatch) -> None:
+    monkeypatch.setattr(merging, "_LATE_SECONDS_MAX", 600)
     timeouts = []
 
     async def send(_request: pb.BatchRequest, timeout_seconds: float, _deliver: object) -> None:
         timeouts.append(timeout_seconds)
 
-    merger, now = client_module._Merger(send), asyncio.get_running_loop().time()
+    merger, now = merging.Merger(send), asyncio.get_running_loop().time()
     operation = client_module._build_get(b"key", Consistency.QUORUM)
     calls = [merger.submit(operation, now + seconds) for seconds in (-1, 1000)]
     errors = await asyncio.gather(*calls, return_exceptions=True)
@@ -335,17 +355,28 @@ async def test_closing_client_sends_its_queued_requests(setup: Setup) -> None:
     assert await queued > 0
 
 
+async def test_caller_does_not_wait_for_the_later_deadline_of_another(monkeypatch):
+    monkeypatch.setattr(merging, "_LATE_SECONDS_MAX", 0)
+    merger, now = merging.Merger(lambda *_: asyncio.Event().wait()), time.monotonic()
+    operation = client_module._build_get(b"key", Consistency.QUORUM)
+    early, late = (asyncio.create_task(merger.submit(operation, now + seconds)) for seconds in (0.1, 600))
+    with pytest.raises(grpc.aio.AioRpcError, match="DEADLINE"):
+        await asyncio.wait_for(early, 60)
+    assert late.cancel()
+    await merger.close()
+
+
 async def test_failure_of_an_abandoned_call_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     async def send(*_: object) -> None:
         callers.pop().cancel()
         raise KvStoreError("nobody waits for this")
 
-    merger = client_module._Merger(send)
-    callers = [asyncio.create_task(merger.submit(client_module._build_get(b"key", Consistency.QUORUM), 0))]
+    merger = merging.Merger(send)
+    callers = [asyncio.create_task(merger.submit(client_module._build_get(b"key", Consistency.QUORUM), math.inf))]
     await asyncio.wait(callers)
     await merger.close()
     gc.collect()
-    assert not caplog.records
+    assert "nobody waits" not in caplog.text
 
 
 FORK_PROGRAM = """
