@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from gossiper.errors import LocalStateError
 from peerkit.logs import get_logger
-from peerkit.rpc.channels import ListenError, resolve_listen_host
+from peerkit.rpc.servers import ListenError, resolve_listen_host
 from peerkit.tls.credentials import is_loopback
 
 if TYPE_CHECKING:

@@ -26,7 +26,7 @@ from antientropy.repair.rpc.transport import (
 )
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, UnreachableError
-from peerkit.rpc.channels import listen, new_server
+from peerkit.rpc.servers import listen, new_server
 from peerkit.tls.secret import generate_secret
 
 SECRET = generate_secret()

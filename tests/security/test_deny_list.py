@@ -45,7 +45,7 @@ from gossiper.errors import TransportError
 from gossiper_tools.kvstore import AsyncKeyValueClient
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.rpc.blocking_channel import open_blocking_channel
-from peerkit.rpc.channels import ListenError, listen, new_server
+from peerkit.rpc.servers import ListenError, listen, new_server
 from peerkit.tls.ca import issue_certificate
 from peerkit.tls.certificates import CertificateTls
 from peerkit.tls.errors import TlsError

@@ -15,7 +15,7 @@ import pytest
 
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc
 from gossiper_tools.nodetool.main import main
-from peerkit.rpc.channels import listen, new_server
+from peerkit.rpc.servers import listen, new_server
 from peerkit.tls.credentials import load_user_tls
 
 

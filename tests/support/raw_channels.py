@@ -5,7 +5,8 @@ from __future__ import annotations
 import grpc
 import grpc.aio
 
-from peerkit.rpc.channels import CHANNEL_OPTIONS, merge_options, open_channel
+from peerkit.rpc.channels import open_channel
+from peerkit.rpc.options import CHANNEL_OPTIONS, merge_options
 from peerkit.rpc.routes import Route
 from peerkit.tls.credentials import load_user_tls
 from peerkit.tls.preflight import Pin

@@ -29,7 +29,8 @@ from gossiper_tools.kvstore.errors import KvStoreError
 from gossiper_tools.nodetool.connection import NodeClient
 from gossiper_tools.nodetool.errors import NodetoolError
 from peerkit.rpc.admission import require_tls
-from peerkit.rpc.channels import Channels, new_server
+from peerkit.rpc.channels import Channels
+from peerkit.rpc.servers import new_server
 from peerkit.tls.ca import create_ca
 from peerkit.tls.credentials import Tls
 from peerkit.tls.preflight import Pin

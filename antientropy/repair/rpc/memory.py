@@ -11,8 +11,8 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 
 from antientropy.repair.rpc.transport import REPAIR_SERVICE, CallError, MethodKind, PeerHandler, Service, UnaryHandler
-from peerkit.rpc.channels import MESSAGE_BYTES_MAX
 from peerkit.rpc.fake_network import MemoryNetwork
+from peerkit.rpc.options import MESSAGE_BYTES_MAX
 
 
 def serve(network: MemoryNetwork, endpoint: str, handler: UnaryHandler, service: Service = REPAIR_SERVICE) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from antientropy.errors import PeerMessageError
 from antientropy.limits import PIECE_BYTES_MAX, PIECE_BYTES_MIN, PIECE_SECONDS
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.rpc.channels import MESSAGE_BYTES_MAX
+from peerkit.rpc.options import MESSAGE_BYTES_MAX
 
 
 class Pacer:

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from antientropy.core.modes import RepairMode
 from antientropy.repair.models import RepairState, UpdateKind
 from antientropy.v1 import admin_pb2 as pb
-from peerkit.rpc.channels import fill_message
+from peerkit.rpc.reports import fill_message
 
 MessageT = TypeVar("MessageT", bound=Message)
 

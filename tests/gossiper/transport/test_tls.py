@@ -28,7 +28,7 @@ from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
 from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec
-from peerkit.rpc.channels import CHANNEL_OPTIONS, merge_options
+from peerkit.rpc.options import CHANNEL_OPTIONS, merge_options
 from peerkit.tls.ca import create_ca
 from peerkit.tls.certificates import CertificateTls
 

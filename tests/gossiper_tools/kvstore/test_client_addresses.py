@@ -15,7 +15,7 @@ from namespaces import require_loopback_network
 from gossiper_tools.kvstore import AsyncKeyValueClient, KeyValueClient, KvStoreError
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
-from peerkit.rpc.channels import listen, new_server
+from peerkit.rpc.servers import listen, new_server
 from peerkit.tls.credentials import load_user_tls
 
 #: The first address is not the lowest, as after a name server's shuffle.

@@ -14,7 +14,7 @@ from kv_nodes import InProcessNodes, create_client, fails_with, get_alive_endpoi
 
 from gossiper_tools.kvstore import Consistency, KvStoreNode, Mutation
 from gossiper_tools.kvstore.errors import StartError
-from peerkit.rpc.channels import CONNECTION_AGE_OPTIONS
+from peerkit.rpc.options import CONNECTION_AGE_OPTIONS
 
 pytestmark = pytest.mark.slow
 

@@ -14,8 +14,8 @@ from certificates import open_raw_channel
 
 from antientropy.v1 import repair_pb2, repair_pb2_grpc
 from peerkit.rpc.admission import require_ready
-from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.health import add_health_and_reflection
+from peerkit.rpc.servers import listen, new_server
 from peerkit.tls.credentials import Tls, load_user_tls
 
 MALFORMED_MESSAGE = b"\xff\xff\xff\xff noise"

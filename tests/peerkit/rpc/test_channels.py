@@ -16,8 +16,9 @@ from interleaving import interleave
 from namespaces import require_loopback_network
 
 from peerkit.rpc import blocking_channel
-from peerkit.rpc.channels import Channels, ListenError, PortInUseError, listen, new_server
+from peerkit.rpc.channels import Channels
 from peerkit.rpc.routes import Route
+from peerkit.rpc.servers import ListenError, PortInUseError, listen, new_server
 
 Listen = Callable[[str], Awaitable[str]]
 

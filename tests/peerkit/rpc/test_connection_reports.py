@@ -13,7 +13,8 @@ import pytest
 from namespaces import require_isolation
 
 from gossiper import AsyncGossiper, JoinError
-from peerkit.rpc.channels import Channels, listen, new_server, stop_server
+from peerkit.rpc.channels import Channels
+from peerkit.rpc.servers import listen, new_server, stop_server
 from peerkit.tls import preflight
 from peerkit.tls.credentials import load_user_tls
 

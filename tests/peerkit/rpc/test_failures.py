@@ -23,8 +23,10 @@ from gossiper_tools.kvstore.client import _convert_error
 from gossiper_tools.nodetool.connection import NodeClient
 from gossiper_tools.nodetool.errors import NodetoolError
 from peerkit.rpc.blocking_channel import open_blocking_channel
-from peerkit.rpc.channels import MESSAGE_BYTES_MAX, Channels, listen, new_server, stop_server
+from peerkit.rpc.channels import Channels
 from peerkit.rpc.failures import Cause, Failure, classify_failure, format_connect_failure
+from peerkit.rpc.options import MESSAGE_BYTES_MAX
+from peerkit.rpc.servers import listen, new_server, stop_server
 from peerkit.tls.credentials import SecretTls, Tls, load_user_tls
 from peerkit.tls.preflight import PreflightError, verify_server
 from peerkit.tls.secret import derive_key_material, generate_secret

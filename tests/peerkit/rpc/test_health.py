@@ -14,8 +14,8 @@ from raw_channels import open_bare_channel
 
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.v1 import admin_pb2
-from peerkit.rpc.channels import listen, new_server, stop_server
 from peerkit.rpc.health import add_health_and_reflection
+from peerkit.rpc.servers import listen, new_server, stop_server
 
 TIMEOUT_SECONDS = 20
 # Reflection finds only services whose module has been imported.

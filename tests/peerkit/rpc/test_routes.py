@@ -21,7 +21,8 @@ from tls_peers import load_tls
 from peerkit.host_addresses import resolve_endpoint
 from peerkit.rpc import routes
 from peerkit.rpc.blocking_channel import open_blocking_channel
-from peerkit.rpc.channels import Channels, listen, new_server
+from peerkit.rpc.channels import Channels
+from peerkit.rpc.servers import listen, new_server
 from peerkit.tls.credentials import load_user_tls
 
 NAME = "pi.local"

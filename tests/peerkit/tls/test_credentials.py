@@ -18,8 +18,8 @@ import pytest
 from certificates import Authority
 
 import peerkit.tls.certificates
-from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.health import add_health_and_reflection
+from peerkit.rpc.servers import listen, new_server
 from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.certificates import CertificateTls
 from peerkit.tls.errors import TlsError

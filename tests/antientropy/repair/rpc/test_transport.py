@@ -30,8 +30,9 @@ from antientropy.repair.rpc.transport import (
     register,
 )
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.rpc.channels import MESSAGE_BYTES_MAX, new_server
 from peerkit.rpc.fake_network import FaultKind, MemoryNetwork
+from peerkit.rpc.options import MESSAGE_BYTES_MAX
+from peerkit.rpc.servers import new_server
 from peerkit.tls.credentials import load_user_tls
 
 LOCAL, REMOTE = "127.0.0.1:1", "127.0.0.1:2"

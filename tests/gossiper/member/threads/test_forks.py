@@ -85,7 +85,7 @@ OWN_SOCKETS = """
 import asyncio, os, socket, stat
 from gossiper import Gossiper, GossipConfig
 from peerkit.http import WebListener
-from peerkit.rpc.channels import listen, new_server, stop_server
+from peerkit.rpc.servers import listen, new_server, stop_server
 
 def port_of(endpoint):
     return int(endpoint.rpartition(":")[2])
