@@ -7,7 +7,7 @@ Key                    Value
 ``id``                 a random ID, which a copy of the database shares
 ``nonce``, ``copy``,   random values that tell a copy from its original; see
 ``suffix``             :mod:`antientropy.replicator.identity`
-``key_type:KEYSPACE``  ``str``, ``bytes`` or ``int``; see :mod:`antientropy.replicas.key_type`
+``key_type:KEYSPACE``  ``str``, ``bytes`` or ``int``; see :mod:`antientropy.scanned.key_type`
 ``key_type``           the same from a process without a service, or ``unknown``
 =====================  =================================================================================
 

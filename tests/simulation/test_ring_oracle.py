@@ -12,14 +12,15 @@ import pytest
 from antientropy.core import repair_schedule
 from antientropy.core.repair import SessionStateMachine
 from antientropy.errors import PeerError
-from antientropy.repair import handoff
-from antientropy.repair.coordinator import coordinator, parts, strays
+from antientropy.placement import drops as handoff
+from antientropy.placement import strays
+from antientropy.placement.membership import Placement
+from antientropy.repair.coordinator import coordinator, parts
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.models import RepairOptions, SelectedRange
 from antientropy.repair.outcome import Outcome, SyncedRange
-from antientropy.repair.placement import Placement
-from antientropy.replicas.application import StoreAdapter
-from antientropy.replicas.scanned_store import ScannedStore
+from antientropy.scanned.application import StoreAdapter
+from antientropy.scanned.store import ScannedStore
 from antientropy.service import api, scheduler
 from antientropy.service.departure import Departure
 from antientropy.v1.admin_pb2 import RepairPart

@@ -26,7 +26,7 @@ from antientropy.repair.coordinator.session import RepairSession, SessionResult
 from antientropy.repair.history import RepairedRange
 from antientropy.repair.models import RepairState, SelectedRange
 from antientropy.repair.outcome import SyncedRange
-from antientropy.replicas.watermarks import compute_repair_version
+from antientropy.stores.watermarks import compute_repair_version
 
 _Group = list[ValidatedRange]
 """The ascending ranges of one session."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import Future
 
+from antientropy.index.replica import BaseReplica
 from antientropy.repair.coordinator.progress import REPORT_INTERVAL_SECONDS, RepairProgress
-from antientropy.replicas.indexed import BaseReplica
 
 
 async def wait_for_index(replica: BaseReplica, progress: RepairProgress) -> None:

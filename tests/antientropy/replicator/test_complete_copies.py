@@ -13,8 +13,8 @@ from antientropy import RepairOptions, RepairState, TokenRange, token_of
 from antientropy.core import copies
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.repair.running import finish_repair
-from antientropy.replicas.application import encode_row
 from antientropy.replicator.copying import Copier
+from antientropy.scanned.application import encode_row
 from gossiper import AsyncGossiper
 from gossiper.testing import MemoryCluster
 from gossiper_tools.kvstore.devcluster.children import reserve_port

@@ -13,9 +13,9 @@ from commands import run_nodetool
 from replicated_dicts import HOUR, SlowStore, Store, attach_all, count_scans, fail, in_cluster, number_rows
 
 from antientropy import AsyncReplicator, StoreError, TokenRange
-from antientropy.replicas.spool import Spool
 from antientropy.replicator import handover, pushes
 from antientropy.replicator.calls import TakeOverReply, request_take_over
+from antientropy.scanned.spool import Spool
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError, UnreachableError
 from gossiper.testing import MemoryCluster
 

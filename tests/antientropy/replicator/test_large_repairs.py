@@ -12,7 +12,7 @@ import pytest
 from replicated_dicts import Rows, Store, in_cluster, number_rows
 
 from antientropy import RepairState
-from antientropy.replicas import indexed
+from antientropy.index import replica as indexed
 from gossiper.testing import MemoryCluster
 
 pytestmark = pytest.mark.slow

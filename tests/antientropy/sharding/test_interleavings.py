@@ -21,7 +21,6 @@ from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.tokens import PARTITION_RANGES
 from antientropy.repair.rpc.codec import write_range
 from antientropy.repair.rpc.transport import CallError
-from antientropy.replicas.watermarks import WatermarkStore
 from antientropy.sharding.codec import decode_roster, encode_roster
 from antientropy.sharding.core.placement import partition_of
 from antientropy.sharding.core.roster import WRITABLE_STATES, Member, PartitionState
@@ -31,6 +30,7 @@ from antientropy.sharding.exchange import RosterExchange
 from antientropy.sharding.node import ShardedNode
 from antientropy.sharding.ring import ROSTER_KEY
 from antientropy.sharding.v1 import cluster_pb2 as pb
+from antientropy.stores.watermarks import WatermarkStore
 from antientropy.v1.repair_pb2 import CompareResponse
 
 SESSION = 1

@@ -10,7 +10,7 @@ import pytest
 
 from antientropy import LmdbRowStore, Row
 from antientropy.errors import StoreCorruptError
-from antientropy.replicas.indexed import Replica
+from antientropy.index.replica import Replica
 
 _LEAF_FLAG = 2
 

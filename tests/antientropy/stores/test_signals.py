@@ -22,8 +22,8 @@ from antientropy import LmdbRowStore, MemoryRowStore, RepairState, Row, StoreErr
 from antientropy.core.rows import RowBatch
 from antientropy.core.tokens import ALL_TOKENS, PARTITIONS
 from antientropy.core.tombstones import WRITE_FENCE_KEY, decode_versions, encode_versions
-from antientropy.replicas import indexed
-from antientropy.replicas.indexed import Replica
+from antientropy.index import replica as indexed
+from antientropy.index.replica import Replica
 from antientropy.stores.lmdb import LmdbTransaction
 
 FULL = TokenRange.full()

@@ -30,7 +30,7 @@ from antientropy.repair.coordinator.coordinator import RepairCoordinator
 from antientropy.repair.coordinator.session import RepairSession, SessionResult
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.rpc.memory import MemoryConnection
-from antientropy.replicas.watermarks import WatermarkStore
+from antientropy.stores.watermarks import WatermarkStore
 from antientropy.v1 import repair_pb2 as pb
 from tests.simulation.process import ProcessLoop
 from tests.simulation.violation import Report, Violation

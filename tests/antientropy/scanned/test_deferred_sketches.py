@@ -15,8 +15,8 @@ from antientropy.core.index import Index
 from antientropy.core.rows import RowBatch
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import ALL_TOKENS, PARTITION_RANGES, TokenSet
-from antientropy.replicas.application import StoreAdapter, encode_row
-from antientropy.replicas.scanned import ScannedReplica
+from antientropy.scanned.application import StoreAdapter, encode_row
+from antientropy.scanned.replica import ScannedReplica
 from gossiper.testing import MemoryCluster
 
 

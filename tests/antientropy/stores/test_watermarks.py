@@ -14,7 +14,7 @@ from antientropy.core.rows import RowBatch
 from antientropy.core.tokens import overlapping_partitions
 from antientropy.core.tombstones import encode_versions, uniform_versions
 from antientropy.errors import PeerMessageError, StaleReplicaError, StoreCorruptError
-from antientropy.replicas.watermarks import (
+from antientropy.stores.watermarks import (
     WatermarkStore,
     check_not_in_future,
     compute_repair_version,

@@ -13,8 +13,8 @@ from antientropy.core.copies import MergeCounts
 from antientropy.core.rows import RowBatch
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.limits import CHUNK_BYTES_MAX
-from antientropy.replicas import scanned_store as scanned
-from antientropy.replicas.application import ApplicationStore, StoreAdapter, encode_row
+from antientropy.scanned import store as scanned
+from antientropy.scanned.application import ApplicationStore, StoreAdapter, encode_row
 
 
 class Table:

@@ -17,8 +17,8 @@ from antientropy.core import hashing
 from antientropy.core.merkle import Root
 from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, node_range
+from antientropy.index.replica import Replica
 from antientropy.limits import RANGES_PER_REPAIR_MAX
-from antientropy.replicas.indexed import Replica
 from antientropy.stores.base import StoreReader
 from antientropy.stores.memory import MemoryReader
 

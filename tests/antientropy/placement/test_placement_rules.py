@@ -10,7 +10,7 @@ from antientropy import RepairMode, RepairOptions, TokenRange
 from antientropy.core.tokens import PARTITION_RANGES
 from antientropy.errors import PlacementError, RepairRequestError
 from antientropy.limits import REPLICAS_MAX
-from antientropy.repair.placement import Placement
+from antientropy.placement.membership import Placement
 from antientropy.repair.rpc.codec import hash_replicas
 from antientropy.v1.repair_pb2 import ValidateResponse
 

@@ -14,8 +14,8 @@ from antientropy import LmdbRowStore, MemoryRowStore, Row, TokenRange
 from antientropy.core.index import Index
 from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import ALL_TOKENS
-from antientropy.replicas import indexed
-from antientropy.replicas.indexed import Replica
+from antientropy.index import replica as indexed
+from antientropy.index.replica import Replica
 from antientropy.stores.base import RowStore, StoreReader
 
 FULL = TokenRange.full()

@@ -7,8 +7,8 @@ import threading
 import pytest
 
 from antientropy.errors import ScanError
-from antientropy.replicas import key_type
-from antientropy.replicas.key_type import KeyType, count_class_call
+from antientropy.scanned import key_type
+from antientropy.scanned.key_type import KeyType, count_class_call
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ import pytest
 
 from antientropy import Row
 from antientropy.core.rows import RowBatch
-from antientropy.replicas import window
+from antientropy.index import window
 from gossiper.testing import run
 
 ROWS = RowBatch.from_winners(Row(b"%02d" % number, 1, bytes(8)) for number in range(100))

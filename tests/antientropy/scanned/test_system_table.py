@@ -21,8 +21,8 @@ from antientropy import (
     Replicator,
 )
 from antientropy.limits import VALUE_BYTES_CEILING
-from antientropy.replicas import key_type
 from antientropy.replicator.replicas import Stores
+from antientropy.scanned import key_type
 from gossiper import AsyncGossiper, Gossiper
 from gossiper.testing import MemoryCluster
 

@@ -22,10 +22,10 @@ from antientropy.core.diff.messages import LocateReply, LocateRequest, SymbolsRe
 from antientropy.core.merkle import make_root
 from antientropy.core.sketch import SketchBank, Symbols
 from antientropy.core.tokens import ALL_TOKENS
+from antientropy.index import replica as indexed
+from antientropy.index.replica import Replica
 from antientropy.repair.participant import validation
 from antientropy.repair.rpc.transport import CallError
-from antientropy.replicas import indexed
-from antientropy.replicas.indexed import Replica
 from antientropy.v1 import repair_pb2 as pb
 
 #: The last partition needs more symbols than are precomputed.

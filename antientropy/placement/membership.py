@@ -10,7 +10,7 @@ not own. These rules hold:
 3. A range is not repaired with a participant that names other owners, and a change of owners is a fault. "Completed"
    would otherwise describe a ring that is not in use.
 
-:mod:`antientropy.repair.handoff` has the rules for dropping stray rows.
+:mod:`antientropy.placement.drops` has the rules for dropping stray rows.
 """
 
 from __future__ import annotations

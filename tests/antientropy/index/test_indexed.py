@@ -24,11 +24,11 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, TokenSet, node_range
 from antientropy.core.tombstones import find_expired
 from antientropy.errors import StoreClosedError
+from antientropy.index.replica import EPOCH_KEY, Replica, ReplicaSnapshot
 from antientropy.limits import PENDING_CHANGES_MAX
-from antientropy.replicas.indexed import EPOCH_KEY, Replica, ReplicaSnapshot
-from antientropy.replicas.row_io import read_rows
 from antientropy.stores.base import StoreReader
 from antientropy.stores.memory import MemoryReader
+from antientropy.stores.row_io import read_rows
 
 FULL = TokenRange.full()
 Store = MemoryRowStore | LmdbRowStore
@@ -201,7 +201,7 @@ def test_tree_deepens_as_rows_are_added(store: Store) -> None:
 
 
 def test_writer_applies_pending_changes_above_the_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("antientropy.replicas.indexed.PENDING_CHANGES_MAX", 10)
+    monkeypatch.setattr("antientropy.index.replica.PENDING_CHANGES_MAX", 10)
     with Replica(store) as replica:
         store.apply(make_rows(9))
         assert replica._pending_count == 9

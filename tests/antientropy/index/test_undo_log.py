@@ -14,8 +14,8 @@ from antientropy.core import hashing
 from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, TokenSet
 from antientropy.errors import StoreClosedError
-from antientropy.replicas import undo_log
-from antientropy.replicas.indexed import Replica
+from antientropy.index import undo_log
+from antientropy.index.replica import Replica
 from antientropy.stores import lmdb_files, memory
 
 

@@ -24,7 +24,7 @@ from antientropy import (
 )
 from antientropy.core.tokens import PARTITION_RANGES
 from antientropy.errors import StoreError
-from antientropy.repair.coordinator.strays import check_key_types
+from antientropy.placement.strays import check_key_types
 from antientropy.repair.rpc.memory import MemoryConnection
 from antientropy.repair.rpc.transport import CallError
 from antientropy.v1 import repair_pb2 as pb

@@ -1,6 +1,6 @@
 """The steps of a repair that only a placement needs: finding the nodes that have stray rows, and ending on each node.
 
-:mod:`antientropy.repair.placement` defines stray rows, and :mod:`antientropy.repair.handoff` drops them.
+:mod:`antientropy.placement.membership` defines stray rows, and :mod:`antientropy.placement.drops` drops them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import grpc
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import ALL_TOKENS, PARTITION_RANGES, PARTITIONS, clip_ranges, merge_ranges, subtract
 from antientropy.errors import PeerError, StoreError
-from antientropy.repair import handoff
+from antientropy.placement import drops as handoff
 from antientropy.repair.coordinator.batches import OBJECTIONS, check_outcomes
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.streaming import run_concurrently

@@ -18,9 +18,9 @@ from antientropy.core.tombstones import (
     uniform_versions,
 )
 from antientropy.errors import StaleReplicaError, StoreClosedError
-from antientropy.replicas import undo_log
-from antientropy.replicas.indexed import Replica
-from antientropy.replicas.watermarks import WatermarkStore
+from antientropy.index import undo_log
+from antientropy.index.replica import Replica
+from antientropy.stores.watermarks import WatermarkStore
 
 FULL = TokenRange.full()
 ROW = Row(b"key", 1, b"value")

@@ -17,8 +17,8 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import ALL_TOKENS, PARTITION_RANGES, TOKEN_MAX, TokenSet
 from antientropy.errors import PeerMessageError
 from antientropy.repair.rpc import codec
-from antientropy.replicas.application import StoreAdapter, decode_field, encode_row
-from antientropy.replicas.scanned import ScannedReplica
+from antientropy.scanned.application import StoreAdapter, decode_field, encode_row
+from antientropy.scanned.replica import ScannedReplica
 from gossiper.testing import MemoryCluster
 
 TOKENS = {key: token_of(encode_row((key, 1, "v"))[0]) for key in KEYS}

@@ -13,7 +13,7 @@ A write that a signal handler has interrupted may be missing from the log. Nothi
 from an earlier snapshot, and the next comparison rebuilds the index.
 
 An open reader pins old pages of the store, so LMDB allocates new pages for every concurrent write, about 11 KiB for a
-single row. A :class:`ReplicaSnapshot` therefore keeps no reader open (see :mod:`antientropy.replicas.undo_log`). For
+single row. A :class:`ReplicaSnapshot` therefore keeps no reader open (see :mod:`antientropy.index.undo_log`). For
 the same reason, :func:`index_all_rows` scans the token range in chunks, with a short-lived reader for each chunk.
 """
 
@@ -53,12 +53,12 @@ from antientropy.core.tokens import (
 )
 from antientropy.core.tombstones import find_expired, zero_versions
 from antientropy.errors import StoreClosedError, StoreError
+from antientropy.index.undo_log import INTERRUPTED_MESSAGE, UndoLog
+from antientropy.index.window import RowWindow
+from antientropy.index.worker import Worker
 from antientropy.limits import CHUNK_TOKENS, PENDING_CHANGES_MAX
-from antientropy.replicas.row_io import apply_rows
-from antientropy.replicas.undo_log import INTERRUPTED_MESSAGE, UndoLog
-from antientropy.replicas.window import RowWindow
-from antientropy.replicas.worker import Worker
 from antientropy.stores.base import RowStore
+from antientropy.stores.row_io import apply_rows
 from antientropy.stores.source import RowReader, RowSource
 from antientropy.stores.threads import run_blocking
 from peerkit.logs import get_logger
