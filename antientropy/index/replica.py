@@ -11,24 +11,17 @@ lock, and ``_log_lock`` (which protects the logs). The listener runs under the s
 
 A write that a signal handler has interrupted may be missing from the log. Nothing is then answered from the index or
 from an earlier snapshot, and the next comparison rebuilds the index.
-
-An open reader pins old pages of the store, so LMDB allocates new pages for every concurrent write, about 11 KiB for a
-single row. A :class:`ReplicaSnapshot` therefore keeps no reader open (see :mod:`antientropy.index.undo_log`). For
-the same reason, :func:`index_all_rows` scans the token range in chunks, with a short-lived reader for each chunk.
 """
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import threading
-import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import AbstractAsyncContextManager, closing
-from types import TracebackType
-from typing import Any, ClassVar, Final, TypeVar, TypeVarTuple
+from typing import Any, ClassVar, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -36,23 +29,22 @@ from numpy.typing import NDArray
 from antientropy.core import hashing
 from antientropy.core.copies import MergeCounts
 from antientropy.core.index import Index
-from antientropy.core.merkle import HashTree, Root, choose_depth, combine_roots, is_too_shallow
+from antientropy.core.merkle import Root, choose_depth, combine_roots, is_too_shallow
 from antientropy.core.range_roots import LiveIndex, RootsQuery
-from antientropy.core.rows import Changes, RowBatch, RowDigests
-from antientropy.core.sketch import SketchBank
+from antientropy.core.rows import Changes, RowBatch
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import (
     ALL_TOKENS,
     LEVEL_BITS,
     PARTITION_LEVEL,
     PARTITION_RANGES,
-    TOKEN_MAX,
     TokenRange,
     TokenSet,
     node_range,
 )
-from antientropy.core.tombstones import find_expired, zero_versions
 from antientropy.errors import StoreClosedError, StoreError
+from antientropy.index.build import index_all_rows
+from antientropy.index.snapshot import ReplicaSnapshot
 from antientropy.index.undo_log import INTERRUPTED_MESSAGE, UndoLog
 from antientropy.index.window import RowWindow
 from antientropy.index.worker import Worker
@@ -63,220 +55,14 @@ from antientropy.stores.source import RowReader, RowSource
 from antientropy.stores.threads import run_blocking
 from peerkit.logs import get_logger
 from peerkit.signals import call_with_lock
-from peerkit.tasks import shield_quietly
 
 logger = get_logger(__name__)
 
-Arguments = TypeVarTuple("Arguments")
-Result = TypeVar("Result")
 Lease = AbstractAsyncContextManager[None]
 OwnerCheck = Callable[..., Awaitable[None]]
 """Raises an error unless all owners have the rows at the ascending tokens. It takes the flag ``is_after_drop``."""
 ThreadRunner = Callable[..., Awaitable[Any]]
 """A coroutine function that calls its first argument with the others in a worker thread."""
-
-
-class ReplicaSnapshot:
-    """A point-in-time view of the digests and the index of a token set, returned by :meth:`BaseReplica.snapshot`.
-
-    Later writes do not affect a snapshot. It is thread-safe. Close it promptly, because it records those writes.
-
-    Args:
-        reader: An open reader of the store. It is closed before the constructor returns.
-        undo_log: A log that receives all changes since ``reader`` opened. The snapshot takes ownership of it.
-        index: A copy of the index that matches ``reader`` and covers at least ``tokens``. The snapshot takes
-            ownership of it.
-        tokens: The tokens that the snapshot covers.
-        purge_watermarks: One version per partition, as a uint64 array of shape (256,). Older tombstones are hidden, as
-            if they had been purged.
-
-    Raises:
-        StoreError: The rows cannot be read.
-    """
-
-    def __init__(
-        self,
-        reader: RowReader,
-        undo_log: UndoLog,
-        index: Index,
-        tokens: TokenSet,
-        *,
-        purge_watermarks: NDArray[np.uint64] | None = None,
-    ) -> None:
-        self.tokens: Final = tokens
-        self.purge_watermarks: Final = zero_versions() if purge_watermarks is None else purge_watermarks
-        self.index: Final = index
-        self._undo_log = undo_log
-        try:
-            edge_rows = RowDigests.concatenate([*reader.digests(index.find_edges(tokens))])
-            index.trim(tokens, edge_rows)
-            for part in reader.tombstones(int(self.purge_watermarks.max())):
-                expired_rows = part.take(find_expired(part, self.purge_watermarks) & tokens.contains_each(part.tokens))
-                index.apply_changes(Changes.from_removed(expired_rows))
-        finally:
-            reader.close()
-
-    def __enter__(self) -> ReplicaSnapshot:
-        return self
-
-    def __exit__(
-        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self.close()
-
-    @property
-    def tree(self) -> HashTree:
-        """The hash tree of the snapshot's rows."""
-        return self.index.tree
-
-    @property
-    def sketch(self) -> SketchBank:
-        """The sketches of the snapshot's rows."""
-        return self.index.bank
-
-    @property
-    def root(self) -> Root:
-        """The root of the snapshot's hash tree."""
-        return self.index.tree.root
-
-    @property
-    def epoch(self) -> int:
-        """The hash epoch of the tree and the sketches."""
-        return self.index.epoch
-
-    def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
-        """Read the digests of the snapshot's rows in the given ranges.
-
-        Args:
-            ranges: Disjoint token ranges in ascending order. They are clipped to the snapshot's tokens.
-
-        Yields:
-            Non-empty chunks of digests in token order, without expired tombstones.
-
-        Raises:
-            StoreClosedError: The snapshot or the store has been closed, or a write has been interrupted.
-            StoreCorruptError: The store is damaged.
-        """
-        for part in self._undo_log.read_digests(self.tokens.clip(ranges)):
-            live_rows = part.take(~find_expired(part, self.purge_watermarks))
-            if len(live_rows):
-                yield live_rows
-
-    def digests_at(self, tokens: NDArray[np.uint64]) -> RowDigests:
-        """Return the digests of the snapshot's rows at the ascending, distinct ``tokens``, or raise ``StoreError``."""
-        rows = self._undo_log.read_digests_at(tokens[self.tokens.contains_each(tokens)])
-        return rows.take(~find_expired(rows, self.purge_watermarks))
-
-    def close(self) -> None:
-        """Stop recording changes. This method is idempotent."""
-        self._undo_log.close()
-
-
-async def in_thread(
-    executor: Executor | None, function: Callable[[*Arguments], Result], *arguments: *Arguments
-) -> Result:
-    """Run a blocking or CPU-bound function in ``executor`` and return its result."""
-    return await asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
-
-
-async def open_in_thread(executor: Executor, open_snapshot: Callable[[], ReplicaSnapshot]) -> ReplicaSnapshot:
-    """Return a snapshot opened in a worker thread. If the caller is cancelled, it is closed as soon as it opens.
-
-    Raises:
-        asyncio.CancelledError: The caller was cancelled.
-    """
-    future = asyncio.get_running_loop().run_in_executor(executor, open_snapshot)
-    try:
-        return await shield_quietly(future)
-    except asyncio.CancelledError:
-        future.add_done_callback(_close_abandoned_snapshot)
-        raise
-
-
-def _close_abandoned_snapshot(future: asyncio.Future[ReplicaSnapshot]) -> None:
-    if not future.cancelled() and future.exception() is None:
-        future.result().close()
-
-
-async def close_in_thread(executor: Executor, close: Callable[[], None]) -> None:
-    """Call ``close`` in a worker thread. It runs to completion even if the caller is cancelled."""
-    await asyncio.shield(asyncio.get_running_loop().run_in_executor(executor, close))
-
-
-#: The number of rows indexed per reader (about 5 MB). Sorting and reducing large batches is cheaper per row.
-_ROWS_PER_READER: Final = 131_072
-#: The time limit for one reader if the store is slow. An open reader pins about 11 MB of pages per 1,000 writes.
-_READER_SECONDS_MAX: Final = 0.25
-
-
-def index_all_rows(
-    store: RowSource,
-    index: Index,
-    drain_log: Callable[[], Iterable[Changes]],
-    progress: Callable[[float], None],
-) -> None:
-    """Add all rows of a store to an empty index, using bounded memory and without blocking writes.
-
-    On return, the index matches the rows as of the last call to ``drain_log``. The store is scanned in chunks, each
-    from a new snapshot. Logged changes are applied only to tokens that have already been scanned, because later
-    snapshots include the changes to all other tokens.
-
-    Args:
-        store: The store to read. Its listener must append all changes to a log.
-        index: The empty index to fill. Nothing else may modify it during the call.
-        drain_log: A function that returns the changes logged since its previous call. It must be fast, because writes
-            are blocked while it runs.
-        progress: A callback that receives the completed fraction of the token range, from 0 to 1. It may raise an
-            exception to abort the scan.
-
-    Raises:
-        StoreError: The rows cannot be read. The index is unusable in that case.
-    """
-    first_token = 0
-    while first_token <= TOKEN_MAX:
-        changes, rows, next_token = _read_chunk(store, drain_log, first_token)
-        index.apply_changes(changes.take(changes.tokens < np.uint64(first_token)))
-        index.add_rows(rows)
-        first_token = next_token
-        progress(first_token / (TOKEN_MAX + 1))
-
-
-def _read_chunk(
-    store: RowSource, drain_log: Callable[[], Iterable[Changes]], first_token: int
-) -> tuple[Changes, RowDigests, int]:
-    """Read one batch of digests with a new reader, starting at ``first_token``.
-
-    Returns:
-        The changes logged before the reader opened, the digests, and the token at which to resume.
-    """
-    log: list[Changes] = []
-    parts: list[RowDigests] = []
-    count, first_rows_at, sort_seconds = 0, 0.0, 0.0
-    reader = store.read(lambda: log.extend(drain_log()))
-    opened_at = time.monotonic()
-    try:
-        for part in reader.digests([TokenRange(first_token, TOKEN_MAX)]):
-            now = time.monotonic()
-            # Measure from the first chunk, because a store may have to sort all rows before it returns any.
-            if not parts:
-                first_rows_at, sort_seconds = now, now - opened_at
-            parts.append(part)
-            count += len(part)
-            is_reader_exhausted = count >= _ROWS_PER_READER or now >= first_rows_at + _READER_SECONDS_MAX
-            # If the store sorts all rows for every reader, read for at least as long as the sort took.
-            if is_reader_exhausted and (sort_seconds < _READER_SECONDS_MAX or now - first_rows_at >= sort_seconds):
-                # More rows with the last token may follow, so read that token again in full.
-                rows, last_token = RowDigests.concatenate(parts), part.tokens[-1]
-                earlier_rows = rows.take(slice(0, int(np.searchsorted(rows.tokens, last_token))))
-                rows_at_last_token = reader.digests([TokenRange(int(last_token), int(last_token))])
-                return (
-                    Changes.concatenate(log),
-                    RowDigests.concatenate([earlier_rows, *rows_at_last_token]),
-                    int(last_token) + 1,
-                )
-        return Changes.concatenate(log), RowDigests.concatenate(parts), TOKEN_MAX + 1
-    finally:
-        reader.close()
 
 
 #: The metadata key under which a replica persists its hash epoch.
@@ -725,9 +511,7 @@ class Replica(BaseReplica):
         self.open()
         return self
 
-    def __exit__(
-        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def open(self) -> None:

@@ -8,11 +8,11 @@ from dataclasses import replace
 
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import ALL_TOKENS, TOKEN_BITS, TokenRange
-from antientropy.index.replica import in_thread
 from antientropy.repair.history import RepairedRange, fetch_peer_histories, summarize_ranges
 from antientropy.repair.local import LocalNode
 from antientropy.repair.membership import Membership, ReplicatedRange, is_covered
 from antientropy.repair.models import RangeSummary, ReplicaDescription
+from antientropy.stores.threads import in_thread
 
 
 async def describe_replica(node: LocalNode, keyspace: str) -> ReplicaDescription:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import Executor
 from typing import Final, TypeVar
 
 from antientropy.stores.base import RowStore
@@ -13,6 +14,11 @@ Result = TypeVar("Result")
 
 #: The threads that run the application's functions. One that hangs must not keep its process from exiting.
 application_threads: Final = DaemonPool("antientropy application")
+
+
+async def in_thread[*Args](executor: Executor | None, function: Callable[[*Args], Result], *arguments: *Args) -> Result:
+    """Run a blocking or CPU-bound function in ``executor`` and return its result."""
+    return await asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
 
 
 async def run_blocking(function: Callable[..., Result], *arguments: object) -> Result:

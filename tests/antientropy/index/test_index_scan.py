@@ -14,7 +14,7 @@ from antientropy import LmdbRowStore, MemoryRowStore, Row, TokenRange
 from antientropy.core.index import Index
 from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import ALL_TOKENS
-from antientropy.index import replica as indexed
+from antientropy.index import build
 from antientropy.index.replica import Replica
 from antientropy.stores.base import RowStore, StoreReader
 
@@ -106,13 +106,13 @@ def check_scan_with_concurrent_writes(store: RowStore, application_store: RowSto
 def test_writes_during_the_scan_are_counted_once(
     stores: tuple[RowStore, RowStore], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(indexed, "_ROWS_PER_READER", 3 * CHUNK_ROWS)
+    monkeypatch.setattr(build, "_ROWS_PER_READER", 3 * CHUNK_ROWS)
     check_scan_with_concurrent_writes(*stores)
 
 
 def test_rows_that_share_a_token_are_read_in_one_view(monkeypatch: pytest.MonkeyPatch) -> None:
     """The index stays correct when the rows of one token exceed the chunk size."""
-    monkeypatch.setattr(indexed, "_ROWS_PER_READER", 1)
+    monkeypatch.setattr(build, "_ROWS_PER_READER", 1)
     monkeypatch.setattr("antientropy.core.hashing.token_of", lambda key: int(key) % 20)
     store = MemoryRowStore()
     check_scan_with_concurrent_writes(store, store)
@@ -120,9 +120,9 @@ def test_rows_that_share_a_token_are_read_in_one_view(monkeypatch: pytest.Monkey
 
 @pytest.mark.slow
 def test_writes_during_the_scan_do_not_bloat_the_data_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(indexed, "_ROWS_PER_READER", 2 * CHUNK_ROWS)
+    monkeypatch.setattr(build, "_ROWS_PER_READER", 2 * CHUNK_ROWS)
     # On a busy machine, a stall before the first chunk would pass for a sort, which prolongs the view.
-    monkeypatch.setattr(indexed, "_READER_SECONDS_MAX", math.inf)
+    monkeypatch.setattr(build, "_READER_SECONDS_MAX", math.inf)
     with LmdbRowStore(tmp_path, durable=False) as store:
         store.apply([Row(b"%d" % number, 1, bytes(100)) for number in range(10 * ROW_COUNT)])
         versions = iter(range(2, 10**6))

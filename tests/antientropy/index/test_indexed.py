@@ -24,7 +24,8 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, TokenSet, node_range
 from antientropy.core.tombstones import find_expired
 from antientropy.errors import StoreClosedError
-from antientropy.index.replica import EPOCH_KEY, Replica, ReplicaSnapshot
+from antientropy.index.replica import EPOCH_KEY, Replica
+from antientropy.index.snapshot import ReplicaSnapshot
 from antientropy.limits import PENDING_CHANGES_MAX
 from antientropy.stores.base import StoreReader
 from antientropy.stores.memory import MemoryReader

@@ -17,7 +17,7 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import ALL_TOKENS, PARTITION_RANGES, TOKEN_MAX, TokenSet
 from antientropy.errors import PeerMessageError
 from antientropy.repair.rpc import codec
-from antientropy.scanned.application import StoreAdapter, decode_field, encode_row
+from antientropy.scanned.application import StoreAdapter, decode_tagged, encode_row
 from antientropy.scanned.replica import ScannedReplica
 from gossiper.testing import MemoryCluster
 
@@ -43,7 +43,7 @@ def hashed_keys(monkeypatch: pytest.MonkeyPatch) -> set[object]:
     hashed, row_digests = set[object](), hashing.row_digests
 
     def record(keys: list[bytes], *columns: Any) -> Any:
-        hashed.update(map(decode_field, keys))
+        hashed.update(map(decode_tagged, keys))
         return row_digests(keys, *columns)
 
     monkeypatch.setattr(hashing, "row_digests", record)
