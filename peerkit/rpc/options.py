@@ -4,8 +4,6 @@ By default, gRPC waits up to 120 s before reconnecting, takes minutes to detect 
 from the environment, and lets two processes share a port.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Converts reports to protobuf messages."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from enum import Enum

@@ -1,7 +1,5 @@
 """Creates gRPC servers, binds them to their ports, and stops them."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket
@@ -15,6 +13,7 @@ import grpc.aio
 
 from peerkit import system
 from peerkit.forks import register_listener, unregister_listeners
+from peerkit.host_addresses import join_endpoint
 from peerkit.rpc.admission import AdmissionInterceptor, OnMalformed
 from peerkit.rpc.options import CONNECTIONS_MAX, SERVER_OPTIONS, merge_options, prepare_grpc
 from peerkit.tls.credentials import Tls
@@ -125,23 +124,22 @@ async def _bind(endpoint: str, tls: Tls | None, add_port: Callable[[str, int], i
     try:
         if tls is not None:
             for address in addresses:  # Even localhost may resolve to another address.
-                tls.check_listener(f"[{address}]:{port}" if ":" in address else f"{address}:{port}")
+                tls.check_listener(join_endpoint(address, port))
     except TlsError as error:
         raise ListenError(str(error)) from None
     unavailable_error: OSError | None = None
     is_bound = False
     for address in addresses:
-        address_text = f"[{address}]" if ":" in address else address
         try:
             async with _lock_port(address, port):
                 _try_to_bind(address, port)
                 port = add_port(address, port)
         except OSError as error:
             if error.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
-                raise make_listen_error(f"{address_text}:{port}", error.errno) from error
+                raise make_listen_error(join_endpoint(address, port), error.errno) from error
             unavailable_error = error
         except RuntimeError as error:  # Another program took the port after our test bind.
-            raise make_listen_error(f"{address_text}:{port}", errno.EADDRINUSE) from error
+            raise make_listen_error(join_endpoint(address, port), errno.EADDRINUSE) from error
         else:
             is_bound = True
     if unavailable_error is not None and not is_bound:
@@ -151,7 +149,7 @@ async def _bind(endpoint: str, tls: Tls | None, add_port: Callable[[str, int], i
 
 def _add_port(server: grpc.aio.Server, address: str, port: int, credentials: grpc.ServerCredentials | None) -> int:
     """Bind ``server`` to one IP address, and return the port."""
-    target = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+    target = join_endpoint(address, port)
     if port:
         register_listener(server, (address, port))  # in advance, because another thread may fork at any moment
     try:
