@@ -1,4 +1,4 @@
-"""Tests of the repair service under a placement. ``tests/simulation/ring.py`` combines its faults."""
+"""Tests of the repair service under a placement. ``tests/simulation/ring/`` combines its faults."""
 
 from __future__ import annotations
 

@@ -27,8 +27,7 @@ from tests.simulation.options import Options
 from tests.simulation.overload import run_overload_phases
 from tests.simulation.process import ProcessRunner
 from tests.simulation.replicator import ReplicatorSimulation
-from tests.simulation.ring import RingSimulation
-from tests.simulation.ring_disks import DiskSimulation
+from tests.simulation.ring.simulation import RingSimulation
 from tests.simulation.shared_map import MapSimulation
 from tests.simulation.store.phases import run_store_phases
 from tests.simulation.store.world import StoreWorld
@@ -106,7 +105,7 @@ def _run_attachment_seed(options: Options) -> SeedResult:
         if options.map:
             simulation = MapSimulation(options.seed, Path(directory))
         elif options.ring:
-            simulation = (DiskSimulation if options.seed % 2 else RingSimulation)(options.seed)
+            simulation = RingSimulation(options.seed)
         else:
             simulation = ReplicatorSimulation(options.seed)
         try:
