@@ -116,6 +116,8 @@ METRICS_FOOTER = """
 - The dashboard assumes one cluster. If Prometheus scrapes several, add a filter on `cluster` to its queries."""
 
 ROOT = Path(__file__).resolve().parent.parent
+#: The files that get gRPC stubs. The services between nodes need none, because the transports read their descriptors.
+STUB_FILE_NAMES = {"admin.proto", "kvstore.proto"}
 
 
 def generate(target: Path) -> list[Path]:
@@ -129,12 +131,13 @@ def generate(target: Path) -> list[Path]:
     sources = sorted(path.relative_to(ROOT / "proto").as_posix() for path in (ROOT / "proto").rglob("*.proto"))
     well_known_protos = resources.files("grpc_tools") / "_proto"
     arguments = ["protoc", f"-I{ROOT / 'proto'}", f"-I{well_known_protos}"]
-    arguments += [f"--{kind}_out={target}" for kind in ("python", "grpc_python")]
     # Give the plugins by path, because the virtual environment may not be activated.
     tools = Path(sys.executable).parent
     arguments += [f"--plugin={name}={tools / name}" for name in ("protoc-gen-mypy", "protoc-gen-mypy_grpc")]
-    arguments += [f"--mypy_out=quiet:{target}", f"--mypy_grpc_out=quiet:{target}", *sources]
-    if protoc.main(arguments) != 0:
+    messages = [f"--python_out={target}", f"--mypy_out=quiet:{target}", *sources]
+    stub_sources = [source for source in sources if Path(source).name in STUB_FILE_NAMES]
+    stubs = [f"--grpc_python_out={target}", f"--mypy_grpc_out=quiet:{target}", *stub_sources]
+    if protoc.main([*arguments, *messages]) != 0 or protoc.main([*arguments, *stubs]) != 0:
         raise SystemExit("protoc failed to compile the files in proto/")
     generated_paths = sorted(
         path.relative_to(target) for path in target.rglob("*_pb2*.py*") if path.suffix in {".py", ".pyi"}

@@ -1,6 +1,6 @@
 """A minimal member, as a program in another language would implement it from the comments of ``gossip.proto``.
 
-It uses only gRPC and the generated stubs. The numbers are those of the duties at the top of that file. It skips 7 and
+It uses only gRPC and stubs of that service. The numbers are those of the duties at the top of that file. It skips 7 and
 8, so it keeps no table, computes no checksums and watches no member. gRPC for Python accepts gzip by default (2).
 """
 
@@ -15,12 +15,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from ipaddress import IPv4Address
 from pathlib import Path
+from typing import Any
 
 import grpc
+from stubs import add_servicer, make_stub
 
 from gossiper.v1 import gossip_pb2 as pb
-from gossiper.v1 import gossip_pb2_grpc as pb_grpc
 
+SERVICE = pb.DESCRIPTOR.services_by_name["GossipService"]
 INTERVAL_SECONDS = 1
 CALL_SECONDS = 1.5
 
@@ -45,7 +47,7 @@ class ForeignMember:
     async def run(self, seed: str) -> AsyncIterator[None]:
         """Serve requests and join through ``seed``, until the context is left."""
         server = grpc.aio.server()
-        pb_grpc.add_GossipServiceServicer_to_server(self, server)  # type: ignore[arg-type]
+        add_servicer(SERVICE, self, server)
         if self._pems:
             ca, key, certificate = self._pems
             credentials = grpc.ssl_server_credentials([(key, certificate)], ca, require_client_auth=True)
@@ -63,7 +65,7 @@ class ForeignMember:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     @asynccontextmanager
-    async def _connect(self, endpoint: str) -> AsyncIterator[pb_grpc.GossipServiceAsyncStub]:
+    async def _connect(self, endpoint: str) -> AsyncIterator[Any]:
         """Yield a stub on a new connection. A call that fails leaves the context without an error."""
         options = [("grpc.use_local_subchannel_pool", 1)]
         if self._pems:
@@ -72,7 +74,7 @@ class ForeignMember:
             channel = grpc.aio.insecure_channel(endpoint, options)
         async with channel:
             with suppress(grpc.aio.AioRpcError):
-                yield pb_grpc.GossipServiceStub(channel)
+                yield make_stub(SERVICE, channel)
 
     # -- 3. the required keys -----------------------------------------------------------------------------------------
 

@@ -87,7 +87,7 @@ def test_member_imports_only_grpc_and_the_stubs() -> None:
         f"{node.module}.{alias.name}" for node in nodes if isinstance(node, ast.ImportFrom) for alias in node.names
     }
     other_names = {name for name in names if name.partition(".")[0] not in sys.stdlib_module_names}
-    assert other_names == {"grpc", "gossiper.v1.gossip_pb2", "gossiper.v1.gossip_pb2_grpc"}
+    assert other_names == {"grpc", "gossiper.v1.gossip_pb2", "stubs.add_servicer", "stubs.make_stub"}
 
 
 @pytest.mark.parametrize("security", ["plaintext", "certificates"])

@@ -11,13 +11,15 @@ import grpc
 import grpc.aio
 import pytest
 from certificates import open_raw_channel
+from stubs import add_servicer, make_stub
 
-from antientropy.v1 import repair_pb2, repair_pb2_grpc
+from antientropy.v1 import repair_pb2
 from peerkit.rpc.admission import require_ready
 from peerkit.rpc.health import add_health_and_reflection
 from peerkit.rpc.servers import listen, new_server
 from peerkit.tls.credentials import Tls, load_user_tls
 
+SERVICE = repair_pb2.DESCRIPTOR.services_by_name["RepairPeerService"]
 MALFORMED_MESSAGE = b"\xff\xff\xff\xff noise"
 LARGE_REQUEST = repair_pb2.CompareRequest(keyspace="x" * 1_000_000).SerializeToString()
 BURST_CALLS = 32
@@ -55,7 +57,7 @@ class FakeServicer:
             self.requests.append(request)
         return repair_pb2.PushResponse()
 
-    # The generated registration function requires every method of the service.
+    # The registration requires every method of the service.
     Read = Write = Copy = Finish = Keep = Compare
     ExchangeRoster = FetchRoster = Compare
     Scan = Validate = Confirm = Locate = Measure = Recall = Send = Heartbeat = Close = Compare
@@ -74,8 +76,7 @@ class Harness:
         self.server = new_server(
             calls_max=100, tls=tls, on_malformed=lambda method: self.malformed_counts.update([method])
         )
-        peer: Any = self.peer
-        repair_pb2_grpc.add_RepairPeerServiceServicer_to_server(peer, self.server)
+        add_servicer(SERVICE, self.peer, self.server)
         add_health_and_reflection(self.server, lambda: "")
 
 
@@ -91,7 +92,7 @@ async def harness(request: pytest.FixtureRequest) -> AsyncIterator[Harness]:
 
 
 async def test_valid_messages_reach_the_servicer(harness: Harness) -> None:
-    stub: Any = repair_pb2_grpc.RepairPeerServiceStub(harness.channel)
+    stub = make_stub(SERVICE, harness.channel)
     await stub.Compare(repair_pb2.CompareRequest(keyspace="a"), timeout=10)
     assert len([chunk async for chunk in stub.Fetch(repair_pb2.FetchRequest(), timeout=10)]) == 2
     await stub.Push(iter([repair_pb2.PushRequest(), repair_pb2.PushRequest()]), timeout=10)
@@ -103,7 +104,7 @@ async def test_valid_messages_reach_the_servicer(harness: Harness) -> None:
 async def test_service_is_unavailable_until_it_is_ready() -> None:
     server, is_ready = new_server(calls_max=100, tls=None), asyncio.Event()
     peer: Any = FakeServicer()
-    repair_pb2_grpc.add_RepairPeerServiceServicer_to_server(peer, require_ready(server, is_ready.is_set))
+    add_servicer(SERVICE, peer, require_ready(server, is_ready.is_set))
     address = await listen(server, "127.0.0.1:0", None)
     await server.start()
     try:
@@ -170,7 +171,7 @@ async def test_client_disconnect_is_not_logged(harness: Harness, caplog: pytest.
     for _ in range(5):
         harness.peer.fetch_finished.clear()
         async with open_raw_channel(harness.address, harness.tls, **{"http2.bdp_probe": 0}) as channel:
-            stub: Any = repair_pb2_grpc.RepairPeerServiceStub(channel)
+            stub = make_stub(SERVICE, channel)
             unread_call = stub.Fetch(repair_pb2.FetchRequest(session=1_000_000), timeout=10)
             await unread_call.initial_metadata()
         await asyncio.wait_for(harness.peer.fetch_finished.wait(), 10)
