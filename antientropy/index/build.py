@@ -1,7 +1,5 @@
 """Indexes all rows of a store in chunks. Each has a short-lived reader, because an open one pins old pages."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -27,7 +27,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core import hashing
-from antientropy.core.copies import MergeCounts
 from antientropy.core.index import Index
 from antientropy.core.merkle import Root, choose_depth, combine_roots, is_too_shallow
 from antientropy.core.range_roots import LiveIndex, RootsQuery
@@ -46,7 +45,6 @@ from antientropy.errors import StoreClosedError, StoreError
 from antientropy.index.build import index_all_rows
 from antientropy.index.snapshot import ReplicaSnapshot
 from antientropy.index.undo_log import INTERRUPTED_MESSAGE, UndoLog
-from antientropy.index.window import RowWindow
 from antientropy.index.worker import Worker
 from antientropy.limits import CHUNK_TOKENS, PENDING_CHANGES_MAX
 from antientropy.stores.base import RowStore
@@ -59,8 +57,7 @@ from peerkit.signals import call_with_lock
 logger = get_logger(__name__)
 
 Lease = AbstractAsyncContextManager[None]
-OwnerCheck = Callable[..., Awaitable[None]]
-"""Raises an error unless all owners have the rows at the ascending tokens. It takes the flag ``is_after_drop``."""
+RowCounter = Callable[[int], object]
 ThreadRunner = Callable[..., Awaitable[Any]]
 """A coroutine function that calls its first argument with the others in a worker thread."""
 
@@ -91,8 +88,6 @@ class BaseReplica(ABC):
     """The size of the chunks that the other replicas of this keyspace can store in time."""
     window_rows_max: ClassVar[int] = 0
     """The number of received rows that may be collected before they are stored."""
-    takes_turns: ClassVar[bool] = False
-    """Whether the replica serves one repair at a time, from its :meth:`prepare` to its :meth:`check`."""
     rejects_conflicts: ClassVar[bool] = False
     """Whether the replica reports another value with the same version, instead of breaking the tie."""
     sketched_rows_min: ClassVar[int] = 0
@@ -166,22 +161,6 @@ class BaseReplica(ABC):
     async def identify(self) -> None:
         """Update ``store_id``, or raise ``StoreError``."""
 
-    def list_scanned_tokens(self, token_range: TokenRange) -> list[int]:  # noqa: ARG002 - a row store has no scan
-        """Return the ascending tokens of the rows that :meth:`prepare` has found in a range."""
-        return []
-
-    async def keep(self, tokens: Sequence[int], *, writes_all: bool) -> bool:  # noqa: ARG002 - its index does not lag
-        """Raise ``StoreError`` unless the store has the rows that another node is about to give up.
-
-        Returns:
-            Whether a system table has shown that it is still the store that was scanned.
-        """
-        return False
-
-    async def drop(self, token_range: TokenRange, check_turn: Callable[[], None], check_owners: OwnerCheck) -> int:  # noqa: ARG002 - none is
-        """Offer the rows of a range to the application for removal, and return their number."""
-        return 0
-
     async def release(self, lease: Lease) -> None:  # noqa: B027 - a row store keeps its index
         """Free what :meth:`prepare` has built."""
 
@@ -191,28 +170,9 @@ class BaseReplica(ABC):
     # --- Operations used by repair ---
 
     @property
-    def with_row_store(self) -> Replica | None:
-        """This replica if it has a row store, which can be described, purged and copied between repairs."""
-        return None
-
-    @property
-    def can_drop(self) -> bool:
-        """Whether :meth:`drop` removes rows."""
-        return False
-
-    @property
     def key_type(self) -> str:
         """The name of the type that all keys must have, or an empty string."""
         return ""
-
-    @property
-    def merge_counts(self) -> MergeCounts:
-        """The counts of the rows that the application has merged since :meth:`prepare`."""
-        return MergeCounts()
-
-    def open_window(self, apply: Callable[[RowBatch], Awaitable[int]]) -> RowWindow:
-        """Return a window that passes the chunks of one transfer to ``apply``."""
-        return RowWindow(apply, self.window_rows_max)
 
     @property
     def epoch(self) -> int:
@@ -374,11 +334,7 @@ class BaseReplica(ABC):
 
     @abstractmethod
     async def apply_rows(
-        self,
-        rows: RowBatch,
-        skipped: SkippedRows,
-        run_in_thread: ThreadRunner,
-        count_rows: Callable[[int], object] = int,
+        self, rows: RowBatch, skipped: SkippedRows, run_in_thread: ThreadRunner, count_rows: RowCounter = int
     ) -> int:
         """Store a peer's rows, add the rejected ones to ``skipped``, and return the number of changes.
 
@@ -563,11 +519,7 @@ class Replica(BaseReplica):
             return self._open_future
 
     async def apply_rows(
-        self,
-        rows: RowBatch,
-        skipped: SkippedRows,
-        run_in_thread: ThreadRunner,
-        count_rows: Callable[[int], object] = int,
+        self, rows: RowBatch, skipped: SkippedRows, run_in_thread: ThreadRunner, count_rows: RowCounter = int
     ) -> int:
         """Store rows that a peer has sent, in one step."""
         changed_count: int = await run_in_thread(self._apply_chunk, rows, skipped)
@@ -589,11 +541,6 @@ class Replica(BaseReplica):
     async def check(self, lease: Lease, count_rows: Callable[[int], None]) -> None:  # noqa: ARG002 - it takes no lease
         """Check that the rows are as the index describes them, beside any sessions. No comparison can show that."""
         await run_blocking(self.store.check_rows, count_rows)
-
-    @property
-    def with_row_store(self) -> Replica:
-        """This replica."""
-        return self
 
     def reserve(self, row_count: int) -> None:
         """Deepen the index now if it would outgrow its depth by ``row_count`` rows, which saves rereading them later.

@@ -4,8 +4,6 @@ An open reader pins old pages of the store, so LMDB allocates new pages for ever
 single row. A snapshot therefore keeps no reader open (see :mod:`antientropy.index.undo_log`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor

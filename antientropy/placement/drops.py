@@ -27,10 +27,12 @@ import numpy as np
 from antientropy import limits
 from antientropy.core.tokens import ALL_TOKENS, PARTITION_RANGES, PARTITION_SHIFT, TokenRange, clip_ranges
 from antientropy.errors import PeerError, StoreError
+from antientropy.placement.membership import Placement
 from antientropy.repair.history import hash_replica_sets, parse_repaired_ranges
 from antientropy.repair.local import LocalNode
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import translate_errors
+from antientropy.scanned.replica import ScannedReplica
 from antientropy.v1 import repair_pb2 as pb
 
 Report = TypeVar("Report")
@@ -51,8 +53,8 @@ async def finish(node: LocalNode, request: pb.FinishRequest) -> AsyncGenerator[p
     counts = await node.run_in_thread(node.replicas[keyspace].count_partition_rows)
     owned_ranges = {part.token_range for part in owned}
     total = sum(count for part, count in zip(PARTITION_RANGES, counts, strict=True) if part not in owned_ranges)
-    response = (handoff := _Handoff(node, request)).response
-    reports = _report_during(node, handoff.run(hashes), lambda: pb.FinishResponse(dropped_count=response.dropped_count))
+    response = (drops := _Drops(node, request)).response
+    reports = _report_during(node, drops.run(hashes), lambda: pb.FinishResponse(dropped_count=response.dropped_count))
     try:
         async with aclosing(reports):
             async for report in reports:
@@ -63,14 +65,15 @@ async def finish(node: LocalNode, request: pb.FinishRequest) -> AsyncGenerator[p
 
 
 async def keep(node: LocalNode, request: pb.KeepRequest) -> AsyncGenerator[pb.KeepResponse, None]:
-    """Handle a Keep request, which is the owner's side of rule 6."""
+    """Handle a Keep request. As an owner, write the rows that another node drops, and show that the turn lasts."""
     keyspace = node.resolve_keyspace(request.keyspace)
     tokens = codec.decode_tokens(request.tokens, ALL_TOKENS).tolist() if request.tokens else []
     node.turns.check_turn(keyspace, request.turn)
     response = pb.KeepResponse(is_kept=True)
 
     async def write_rows() -> None:
-        response.has_system_table = await node.replicas[keyspace].keep(tokens, writes_all=request.is_after_drop)
+        if isinstance(replica := node.replicas[keyspace], ScannedReplica):  # The index of a row store does not lag.
+            response.has_system_table = await replica.keep(tokens, writes_all=request.is_after_drop)
 
     async with aclosing(_report_during(node, write_rows(), pb.KeepResponse)) as reports:
         async for report in reports:
@@ -83,7 +86,7 @@ async def _report_during(
     node: LocalNode, work: Coroutine[None, None, None], build_report: Callable[[], Report]
 ) -> AsyncGenerator[Report, None]:
     """Run ``work``, and yield a report at intervals until it has finished. Closing the generator cancels it."""
-    task = asyncio.create_task(work, name="antientropy handoff")
+    task = asyncio.create_task(work, name="antientropy drops")
     try:
         interval_seconds = min(_REPORT_INTERVAL_SECONDS, node.config.rpc_timeout_seconds / 4)
         while not (await asyncio.wait({task}, timeout=interval_seconds))[0]:
@@ -94,17 +97,18 @@ async def _report_during(
         await asyncio.gather(task, return_exceptions=True)
 
 
-class _Handoff:
-    """Applies the rules to the stray rows of one Finish request, and fills ``response``."""
+class _Drops:
+    """Drops the stray rows of one Finish request that their owners have, and fills ``response``."""
 
     def __init__(self, node: LocalNode, request: pb.FinishRequest) -> None:
         self.response: Final = pb.FinishResponse()
         self._node, self._request, self._replica = node, request, node.replicas[request.keyspace]
+        self._can_drop = isinstance(self._replica, ScannedReplica) and self._replica.application.can_drop
         self._failed_owners: dict[str, PeerError] = {}
         """The owners that have failed rule 6. They are not called again, because each call may take a timeout."""
 
     async def run(self, hashes: dict[TokenRange, int]) -> None:
-        """Hand off ranges of at most one partition, each of which has the hash of its owners if it is settled."""
+        """Drop ranges of at most one partition, each of which has the hash of its owners if it is settled."""
         response, store_fault = self.response, ""
         _, roots = await self._node.run_in_thread(self._replica.roots, list(hashes))
         response.stray_count = sum(root.count for root in roots)
@@ -113,7 +117,7 @@ class _Handoff:
                 continue
             partition = token_range.first >> PARTITION_SHIFT
             try:
-                if fault := store_fault or await self._hand_off(token_range, replicas_hash):
+                if fault := store_fault or await self._give_up(token_range, replicas_hash):
                     response.faults[partition] = fault
                     continue
             except StoreError as error:
@@ -121,40 +125,41 @@ class _Handoff:
             if token_range == PARTITION_RANGES[partition]:
                 response.handed_off += bytes([partition])
 
-    async def _hand_off(self, token_range: TokenRange, replicas_hash: int) -> str:
+    async def _give_up(self, token_range: TokenRange, replicas_hash: int) -> str:
         """Drop the rows of a settled range, or return the reason why they must stay."""
         node, keyspace, local_endpoint = self._node, self._request.keyspace, self._node.membership.local_endpoint
-        owners = node.membership.find_replicas(keyspace, token_range.first)
+        owners = cast("Placement", node.membership).find_replicas(keyspace, token_range.first)
         if codec.hash_replicas(owners) != replicas_hash or local_endpoint in owners:
             return "keeps its rows, because the owners have changed during the repair; run the repair again"
         if down := [owner for owner in owners if not node.membership.is_alive(owner)]:
             return f"keeps its rows, because {down[0]} has gone down; start it and run the repair again"
-        if self._replica.can_drop and (doubt := _describe_doubt(self._request.store_ids, [local_endpoint, *owners])):
+        if self._can_drop and (doubt := _describe_doubt(self._request.store_ids, [local_endpoint, *owners])):
             return f"keeps its rows, because {doubt}"
+        if not isinstance(replica := self._replica, ScannedReplica):  # A row store keeps its rows.
+            return ""
         try:
-            await (self._check_range if node.keeps_stray_rows else self._drop_range)(token_range, owners)
+            if node.keeps_stray_rows:
+                await self._check_range(replica, token_range, owners)
+            elif self._can_drop:
+                check_turn = partial(node.turns.check_turn, keyspace, self._request.turn)
+                count = await replica.drop(token_range, check_turn, partial(self._check_owners, owners))
+                self.response.dropped_count += count
+                self.response.stray_count -= count
         except PeerError as error:
             return f"keeps its rows, because {error.endpoint} {error.detail}"
         return ""
 
-    async def _check_range(self, token_range: TokenRange, owners: Sequence[str]) -> None:
+    async def _check_range(self, replica: ScannedReplica, token_range: TokenRange, owners: Sequence[str]) -> None:
         """Check the owners for a node that is leaving. Raise ``PeerError`` if one of them fails."""
-        if self._replica.can_drop:  # The drops of a later repair have the owners write the rows.
+        if self._can_drop:  # The drops of a later repair have the owners write the rows.
             await self._check_owners(owners, ())
             return
-        tokens, size = self._replica.list_scanned_tokens(token_range), limits.TOKENS_PER_REQUEST_MAX
+        tokens, size = replica.list_scanned_tokens(token_range), limits.TOKENS_PER_REQUEST_MAX
         for start in range(0, len(tokens), size):
             await self._check_owners(list(filter(self._request.store_ids.get, owners)), tokens[start : start + size])
 
-    async def _drop_range(self, token_range: TokenRange, owners: Sequence[str]) -> None:
-        if self._replica.can_drop:
-            check_turn = partial(self._node.turns.check_turn, self._request.keyspace, self._request.turn)
-            count = await self._replica.drop(token_range, check_turn, partial(self._check_owners, owners))
-            self.response.dropped_count += count
-            self.response.stray_count -= count
-
     async def _check_owners(self, owners: Sequence[str], tokens: Sequence[int], *, is_after_drop: bool = False) -> None:
-        """Apply rule 6, or raise ``PeerError``."""
+        """Have each owner write the rows and show that it has the turn and the same store, or raise ``PeerError``."""
         request = pb.KeepRequest(keyspace=self._request.keyspace, turn=self._request.turn, is_after_drop=is_after_drop)
         request.tokens = codec.encode_tokens(np.array(tokens, np.uint64))
         if self._failed_owners.keys().isdisjoint(owners):
@@ -179,12 +184,12 @@ class _Handoff:
         self.response.call_bytes += request.ByteSize() + reply.ByteSize()
         if not reply.is_kept:
             self._failed_owners.setdefault(owner, PeerError(owner, "has not confirmed that it has them"))
-        elif self._replica.can_drop and not reply.has_system_table:  # Its ID is that of its host.
+        elif self._can_drop and not reply.has_system_table:  # Its ID is that of its host.
             self._failed_owners[owner] = PeerError(owner, _NO_ID_REASON)
 
 
 def _describe_doubt(store_ids: Mapping[str, int], endpoints: Sequence[str]) -> str:
-    """Return the reason if rule 5 does not hold for one of ``endpoints``."""
+    """Return the reason if one of ``endpoints`` has no store ID, or the same one as another node."""
     for endpoint in endpoints:
         if not (store_id := store_ids.get(endpoint)):
             return f"{endpoint} {_NO_ID_REASON}"

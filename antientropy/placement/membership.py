@@ -35,7 +35,10 @@ PlacementFunction = Callable[[int], Sequence[str]]
 class Placement(Membership):
     """Asks ``function`` for the owners of a partition, and ``nodes`` for the rest. It raises ``PlacementError``."""
 
-    allows_stray_rows = True
+    allows_stray_rows, purges_tombstones = True, False
+    empty_scope = "and on the owners of any stray rows"
+    no_primary_reason = f"{Membership.no_primary_reason}, and has no stray rows"
+    force_notes = ("force skips only the nodes that gossip shows as down; select hosts to omit other nodes",)
 
     def __init__(self, function: PlacementFunction, nodes: Nodes, list_members: Callable[[], set[str]] = set) -> None:
         self._function, self._nodes, self._list_members = function, nodes, list_members
@@ -71,7 +74,7 @@ class Placement(Membership):
         return self._list_members()
 
     def select(self, keyspace: str, options: RepairOptions) -> list[SelectedRange]:
-        """Apply rule 1, except for the stray rows, which only a scan shows."""
+        """Return the requested ranges, without those that are added for stray rows, which only a scan shows."""
         is_local = options.primary_only or options.mode is RepairMode.PULL
         selected = super().select(keyspace, options) if not is_local or self.ranges(keyspace) else []
         if not selected and (options.peers or options.datacenters):  # A misspelled filter would skip all stray rows.
@@ -91,10 +94,14 @@ class Placement(Membership):
         return [replace(part, peers=tuple(filter_peers(part.peers, options, self))) for part in ranges]
 
     def describe_change(self, keyspace: str, selection: SelectedRange) -> str:  # noqa: ARG002 - as above
-        """Apply rule 3 on the coordinator."""
+        """Return a fault if the function names other owners than at the selection, or else an empty string."""
         if any(part.replicas != selection.replicas for part in self._place_range(selection.token_range)):
             return "the owners have changed during the repair; run the repair again"
         return ""
+
+    def needs_agreement(self, *, has_all_replicas: bool) -> bool:  # noqa: ARG002 - rows move only toward owners
+        """Return True, even if some owners are absent."""
+        return True
 
     def find_objections(
         self,
@@ -102,7 +109,7 @@ class Placement(Membership):
         coordinator: str,  # noqa: ARG002 - neither node needs to be an owner
         replicas_hashes: dict[TokenRange, int],
     ) -> dict[TokenRange, ValidateResponse.Outcome.ValueType]:
-        """Apply rule 3 on a participant."""
+        """Dispute each range for which this node names other owners than the coordinator does."""
         return {
             token_range: ValidateResponse.OUTCOME_DISPUTED
             for token_range, replicas_hash in replicas_hashes.items()

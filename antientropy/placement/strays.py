@@ -5,29 +5,114 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Sequence
 from contextlib import aclosing
 from dataclasses import replace
+from functools import partial
 from itertools import compress
-from typing import cast
+from typing import Final, cast
 
 import grpc
 
+from antientropy import limits
 from antientropy.core.modes import RepairMode
-from antientropy.core.tokens import ALL_TOKENS, PARTITION_RANGES, PARTITIONS, clip_ranges, merge_ranges, subtract
-from antientropy.errors import PeerError, StoreError
-from antientropy.placement import drops as handoff
+from antientropy.core.tokens import ALL_TOKENS, PARTITION_RANGES, PARTITIONS, clip_ranges, subtract
+from antientropy.errors import PeerError
+from antientropy.placement import drops
+from antientropy.placement.membership import Placement
 from antientropy.repair.coordinator.batches import OBJECTIONS, check_outcomes
+from antientropy.repair.coordinator.comparison import Comparison
 from antientropy.repair.coordinator.context import RepairContext
+from antientropy.repair.coordinator.parts import delegate_part, run_parts
+from antientropy.repair.coordinator.replica_steps import ReplicaSteps
 from antientropy.repair.coordinator.streaming import run_concurrently
-from antientropy.repair.history import FETCH_TIMEOUT_SECONDS, RepairedRange, build_history_response, recall
+from antientropy.repair.history import FETCH_TIMEOUT_SECONDS, build_history_response, recall
+from antientropy.repair.local import LocalNode
 from antientropy.repair.membership import filter_peers, hash_primaries
 from antientropy.repair.models import SelectedRange
+from antientropy.repair.participant import batches
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import translate_errors
 from antientropy.repair.rpc.transport import ADMIN_SERVICE, CallError
 from antientropy.v1 import admin_pb2
 from antientropy.v1 import repair_pb2 as pb
+
+_GAINED_REASON: Final = "this node has become an owner during the repair; run the repair again"
+
+
+class StraySteps:
+    """The ``MembershipSteps`` of a placement, under which any node may have rows of any range."""
+
+    def __init__(self, context: RepairContext, placement: Placement, replica: ReplicaSteps) -> None:
+        self._context, self._placement, self._replica = context, placement, replica
+        self.required: Collection[str] = [context.local_endpoint] if context.options.mode is RepairMode.PULL else []
+        self._able: set[str] = set()
+        """The nodes that can coordinate a part, and finish the repair."""
+        self._has_all_strays = True
+        """False if a node that is not down has failed before it could report its stray rows."""
+
+    async def find_members(self) -> set[str]:
+        """Return the members that may have stray rows. With ``primary_only``, each node sends its own instead."""
+        if not self._context.options.primary_only:
+            return await find_members(self._context)
+        self._context.outcome.scope_faults += await check_primaries(self._context)
+        return set()
+
+    async def compare_all(self) -> list[Comparison]:
+        """Add the ranges and the senders of stray rows, and run the parts. If no owner takes one, this node does."""
+        context, options, local_endpoint = self._context, self._context.options, self._context.local_endpoint
+        if options.primary_only and options.mode is not RepairMode.PULL and local_endpoint in context.nodes:
+            await self._add_own_strays()
+        self._record_gained_ranges()  # The rows of these were not selected as stray, even if the ring flips back.
+        context.ranges, self._able = await find_senders(context)
+        self._has_all_strays = context.outcome.down_peers.issuperset(context.outcome.failed_peers)
+        # A placement may have no failure detector, so the counters of a part serve as heartbeats.
+        silence_seconds = limits.CALL_ATTEMPTS_MAX * max(1.0, context.node.config.rpc_timeout_seconds)
+        delegate = partial(delegate_part, context, turn=self._replica.turn, silence_seconds=silence_seconds)
+        return await run_parts(
+            context, self._able, self.compare, delegate, required=self.required, stand_ins=[local_endpoint]
+        )
+
+    async def compare(self, ranges: Sequence[SelectedRange]) -> Comparison:
+        """Run one comparison, and check that no node has learned of other owners during its sessions."""
+        if await (comparison := Comparison(self._context, ranges, self._replica)).run():
+            await comparison.compare_roots()
+            for selection in ranges:
+                self._context.check_owners(selection)
+        return comparison
+
+    async def finish(self) -> None:
+        """Record a fault for each change of the owners, and have the nodes drop stray rows in the other ranges."""
+        for selection in self._context.ranges:
+            self._context.check_owners(selection)
+        self._record_gained_ranges()
+        await finish_nodes(self._context, self._able, self._replica.turn, has_all_strays=self._has_all_strays)
+
+    async def _add_own_strays(self) -> None:
+        """Add the ranges in which this node has stray rows, and scan again if that adds nodes or tokens."""
+        context = self._context
+        nodes, scope = context.nodes, context.scope
+        counts = await context.run_in_thread(context.replica.count_partition_rows)
+        others = [n for n, count in enumerate(counts) if count and not clip_ranges(scope, PARTITION_RANGES[n])]
+        strays = self._placement.select_strays(context.keyspace, context.options, others)
+        context.select(sorted([*context.ranges, *strays], key=lambda selection: selection.token_range))
+        if context.outcome.scanned and (context.nodes - nodes or context.scope != scope):
+            await self._replica.aclose()  # Taking further turns out of their order could deadlock.
+            await self._replica.prepare(self.required)
+
+    def _record_gained_ranges(self) -> None:
+        """Record a fault for the requested tokens that this node has come to own since the ranges were selected."""
+        context, options = self._context, self._context.options
+        if not (options.primary_only or options.mode is RepairMode.PULL):
+            return  # It has selected all of them.
+        selected = [selection.token_range for selection in context.ranges]
+        scope = replace(
+            options, token_ranges=(), peers=(), datacenters=options.datacenters if options.primary_only else ()
+        )
+        for owned in context.node.membership.select(context.keyspace, scope):
+            for gained in subtract(owned.token_range, selected):
+                for part in filter(None, map(gained.intersection, options.token_ranges or [gained])):
+                    context.add_fault(replace(owned, token_range=part, peers=()), _GAINED_REASON)
 
 
 async def find_members(context: RepairContext) -> set[str]:
@@ -50,8 +135,8 @@ async def find_members(context: RepairContext) -> set[str]:
     return set(compress(endpoints, await run_concurrently(map(serves, endpoints))))
 
 
-async def check_primaries(context: RepairContext) -> None:
-    """Record a fault for each node that shares a partition with this one, and names other primaries."""
+async def check_primaries(context: RepairContext) -> list[str]:
+    """Return a fault for each node that shares a partition with this one, and names other primaries."""
     node, datacenters = context.node, context.options.datacenters
     peers = {peer for part in node.membership.ranges(context.keyspace) for peer in part.replicas}
     peers.discard(context.local_endpoint)
@@ -65,43 +150,24 @@ async def check_primaries(context: RepairContext) -> None:
         cluster=node.cluster,
     )
     responses = await run_concurrently(recall(node.transport, endpoint, request) for endpoint in endpoints)
+    faults = []
     for endpoint, response in zip(endpoints, responses, strict=True):
         if response is None:
             continue
         context.progress.add_call(request, response)
         if response.primaries_hash != expected:
-            context.outcome.scope_faults.append(
-                f"{endpoint} names other primaries, so -pr may miss partitions; repair without -pr"
-            )
+            faults.append(f"{endpoint} names other primaries, so -pr may miss partitions; repair without -pr")
+    return faults
 
 
-def check_key_types(key_types: Mapping[str, str]) -> None:
-    """Raise ``StoreError`` unless all nodes have keys of one type, because each type has other partitions."""
-    examples = {name: endpoint for endpoint, name in sorted(key_types.items(), reverse=True)}
-    if len(examples) > 1:
-        found = " and ".join(f"{name} on {endpoint}" for name, endpoint in sorted(examples.items()))
-        raise StoreError(
-            f"no row was moved, because the keys are {found}; pass partition_of() the type that scan() returns"
-        )
-
-
-async def select_own_strays(context: RepairContext) -> list[SelectedRange]:
-    """Return the ranges of the repair together with those in which the scan has found stray rows on this node."""
-    counts = await context.run_in_thread(context.replica.count_partition_rows)
-    selected = merge_ranges(selection.token_range for selection in context.outcome.ranges)
-    others = [n for n, count in enumerate(counts) if count and not clip_ranges(selected, PARTITION_RANGES[n])]
-    strays = context.node.membership.select_strays(context.keyspace, context.options, others)
-    return sorted([*context.outcome.ranges, *strays], key=lambda selection: selection.token_range)
-
-
-async def add_senders(context: RepairContext, endpoints: Collection[str]) -> set[str]:
-    """Add each of ``endpoints`` to the ranges in which it has stray rows. Return those that take parts."""
+async def find_senders(context: RepairContext) -> tuple[list[SelectedRange], set[str]]:
+    """Return the ranges, each with the nodes that have stray rows in it, and the nodes that take parts."""
     outcome, local_endpoint, able = context.outcome, context.local_endpoint, set[str]()
-    senders: dict[SelectedRange, list[str]] = {selection: [] for selection in outcome.ranges}
-    hashes = {selection: codec.hash_replicas(selection.replicas) for selection in outcome.ranges}
+    senders: dict[SelectedRange, list[str]] = {selection: [] for selection in context.ranges}
+    hashes = {selection: codec.hash_replicas(selection.replicas) for selection in context.ranges}
 
     async def survey(endpoint: str) -> None:
-        foreign = [selection for selection in outcome.ranges if endpoint not in selection.replicas]
+        foreign = [selection for selection in context.ranges if endpoint not in selection.replicas]
         if endpoint == local_endpoint:
             _, roots = await context.run_in_thread(context.replica.roots, [part.token_range for part in foreign])
             for selection in compress(foreign, (root.count for root in roots)):
@@ -129,34 +195,29 @@ async def add_senders(context: RepairContext, endpoints: Collection[str]) -> set
             elif entry.outcome == pb.ValidateResponse.OUTCOME_UNEQUAL:
                 senders[selection].append(endpoint)
 
-    await run_concurrently(map(survey, sorted(endpoints)))
-    outcome.has_all_strays = outcome.down_peers.issuperset(outcome.failed_peers)
-    outcome.ranges = [
+    await run_concurrently(map(survey, sorted(context.nodes)))
+    return [
         replace(part, peers=tuple(sorted({*part.peers, *found} - {local_endpoint})), send_only=tuple(sorted(found)))
         for part, found in senders.items()
-    ]
-    return able
+    ], able
 
 
-async def finish_nodes(context: RepairContext, able: Collection[str], turn: int) -> None:
+async def validate(node: LocalNode, request: pb.ValidateRequest) -> pb.ValidateResponse:
+    """Handle a Validate request on a node that takes parts. An empty range must not pass for one with stray rows."""
+    response = await batches.validate(node, request, compares_empty_ranges=True)
+    response.takes_parts = True
+    return response
+
+
+async def finish_nodes(context: RepairContext, able: Collection[str], turn: int, *, has_all_strays: bool) -> None:
     """Have each of ``able`` record the settled ranges, drop its stray rows in them, and count the others."""
     outcome, options, local_endpoint = context.outcome, context.options, context.local_endpoint
     settled = outcome.list_settled() if options.mode is RepairMode.REPAIR else []
-    repaired = [
-        RepairedRange(
-            token_range=part.token_range,
-            replicas=part.replicas,
-            store_ids=outcome.list_store_ids(part.replicas),
-            repaired_at=context.progress.started_at,
-            differences=part.differences,
-        )
-        for part in (settled if outcome.has_all_strays and not options.is_restricted else [])
-    ]
-    for entry in repaired:
-        context.node.history.add_range(context.keyspace, entry)
+    recorded = settled if has_all_strays and not options.is_restricted else []
+    repaired = [context.record_repaired(part.token_range, part.replicas, part.differences) for part in recorded]
 
     async def finish(endpoint: str) -> None:
-        strays = [selection for selection in outcome.ranges if endpoint in selection.send_only]
+        strays = [selection for selection in context.ranges if endpoint in selection.send_only]
         request, response = pb.FinishRequest(keyspace=context.keyspace, turn=turn), pb.FinishResponse()
         request.store_ids.update(outcome.store_ids if strays else {})
         sent = [part.token_range for part in settled if endpoint in part.nodes]
@@ -164,7 +225,7 @@ async def finish_nodes(context: RepairContext, able: Collection[str], turn: int)
             replicas_hash = 0 if subtract(selection.token_range, sent) else codec.hash_replicas(selection.replicas)
             codec.write_range(request.strays.add(replicas_hash=replicas_hash), selection.token_range)
         if endpoint == local_endpoint:
-            responses = handoff.finish(context.node, request)
+            responses = drops.finish(context.node, request)
         else:
             request.repaired.extend(build_history_response(e for e in repaired if endpoint in e.replicas).ranges)
             responses = context.create_client(endpoint, ALL_TOKENS, 0).finish(request)

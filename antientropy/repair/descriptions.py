@@ -18,7 +18,8 @@ from antientropy.stores.threads import in_thread
 async def describe_replica(node: LocalNode, keyspace: str) -> ReplicaDescription:
     """Describe the local replica, waiting for its index if necessary, or raise ``StoreError``."""
     description = _describe_placement(node.membership, keyspace)
-    if (replica := node.get_replica(keyspace).with_row_store) is None:  # Only a repair reads any other store.
+    node.get_replica(keyspace)
+    if (replica := node.store_replicas.get(keyspace)) is None:  # Only a repair reads any other store.
         return description
     await in_thread(node.maintenance_executor, replica.open)
     root = await in_thread(node.executor, replica.root, ALL_TOKENS)

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
 from antientropy import limits
-from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import RepairRequestError, RepairRunningError, ServiceStoppedError, StoreError
-from antientropy.repair.coordinator.context import RepairContext
-from antientropy.repair.coordinator.coordinator import RepairCoordinator, list_local_ranges
+from antientropy.repair.coordinator.context import RepairContext, list_local_ranges
+from antientropy.repair.coordinator.coordinator import RepairCoordinator
 from antientropy.repair.coordinator.progress import RepairProgress
 from antientropy.repair.coordinator.report import add_findings
 from antientropy.repair.local import LocalNode
@@ -39,8 +39,8 @@ _OVERLAP_POLL_SECONDS: Final = 0.1
 class RunningRepairs:
     """The repairs and bulk copies of one start of a node. Use it from the event loop."""
 
-    def __init__(self, node: LocalNode) -> None:
-        self._node = node
+    def __init__(self, node: LocalNode, create_coordinator: Callable[[RepairContext], RepairCoordinator]) -> None:
+        self._node, self._create_coordinator = node, create_coordinator
         self._repairs: dict[str, RepairCoordinator] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._copy_tasks: set[asyncio.Task[None]] = set()
@@ -84,24 +84,12 @@ class RunningRepairs:
         if self._is_stopped:
             raise ServiceStoppedError("the repair service is not running")
         progress = RepairProgress(repair_id, node.clock, trace=options.trace, is_part=part is not None)
-        outcome = Outcome(ranges, node.membership.allows_stray_rows)
-        outcome.failed_peers = dict.fromkeys(part.failed if part else (), "has failed earlier in the repair")
-        # Without other coordinators, the failure of the local store ends the repair.
-        is_spread = outcome.allows_stray_rows or len(held) < len(ranges)
-        repair = self._repairs[repair_id] = RepairCoordinator(
-            RepairContext(
-                repair_id=repair_id,
-                keyspace=keyspace,
-                options=options,
-                wait_seconds=wait_seconds,
-                node=node,
-                progress=progress,
-                outcome=outcome,
-                may_delegate=is_spread and part is None and options.mode is not RepairMode.PULL,
-                part=part,
-            )
-        )
-        task = asyncio.create_task(self._run(repair), name=f"antientropy repair {keyspace}")
+        outcome = Outcome(failed_peers=dict.fromkeys(part.failed if part else (), "has failed earlier in the repair"))
+        context = RepairContext(repair_id, keyspace, options, wait_seconds, node, progress, outcome)
+        context.select(ranges)
+        repair = self._repairs[repair_id] = self._create_coordinator(context)
+        run = repair.run if part is None else partial(repair.run_part, part)
+        task = asyncio.create_task(self._run(repair, run), name=f"antientropy repair {keyspace}")
         # A task that is cancelled before it starts never gets to publish its own final update.
         task.add_done_callback(lambda _task: progress.close())
         self._tasks[repair.context.repair_id] = task
@@ -153,20 +141,19 @@ class RunningRepairs:
     def _describe_overlap(self, keyspace: str, ranges: Sequence[SelectedRange]) -> str:
         """Return a clause that names a running repair which overlaps ``ranges``, or an empty string."""
         for repair_id, repair in self._repairs.items():
-            if not repair.context.replica.takes_turns and _overlaps(repair, keyspace, ranges):
+            claims = sorted(selection.token_range for selection in (*repair.context.claimed_ranges, *ranges))
+            if repair.context.keyspace == keyspace and any(low.last >= high.first for low, high in pairwise(claims)):
                 parent_id = repair.context.options.parent_id
                 name = f"repair {repair_id} (part of {parent_id})" if parent_id else f"repair {repair_id}"
                 return f"{name} of keyspace {keyspace} is already running on this node"
         return ""
 
-    async def _run(self, repair: RepairCoordinator) -> None:
+    async def _run(self, repair: RepairCoordinator, run: Callable[[], Awaitable[None]]) -> None:
         with span("repair", keyspace=repair.context.keyspace, repair_id=repair.context.repair_id) as trace_span:
             try:
-                await repair.run()
+                await run()
             finally:
                 info = repair.info
-                if repair.context.part is None:  # The node that has started the repair counts the sum.
-                    self._node.metrics.record_repair(info.keyspace, info.state, info.statistics, info.mode)
                 self._unregister(repair)
                 if trace_span is not None:
                     trace_span.set_attributes(
@@ -188,11 +175,3 @@ async def finish_repair(
                 result = update
                 report_progress(update)
     return result
-
-
-def _overlaps(repair: RepairCoordinator, keyspace: str, ranges: Sequence[SelectedRange]) -> bool:
-    """Return whether ``repair`` covers any part of ``ranges`` in ``keyspace``."""
-    all_ranges = sorted(selection.token_range for selection in (*repair.claimed_ranges, *ranges))
-    return repair.context.keyspace == keyspace and any(
-        following.first <= preceding.last for preceding, following in pairwise(all_ranges)
-    )

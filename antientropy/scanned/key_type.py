@@ -15,10 +15,10 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
-from antientropy.errors import ScanError
+from antientropy.errors import ScanError, StoreError
 from antientropy.stores.system_table import SystemTable, read_entry
 from peerkit.logs import get_logger
 
@@ -37,6 +37,16 @@ _class_calls: Final = Counter[str]()
 def count_class_call(key: bytes) -> None:
     """Record a call of ``partition_of`` on the class for an encoded key."""
     _class_calls[_TYPE_NAMES[key[0]]] += 1
+
+
+def check_key_types(key_types: Mapping[str, str]) -> None:
+    """Raise ``StoreError`` unless all nodes have keys of one type, because each type has other partitions."""
+    examples = {name: endpoint for endpoint, name in sorted(key_types.items(), reverse=True)}
+    if len(examples) > 1:
+        found = " and ".join(f"{name} on {endpoint}" for name, endpoint in sorted(examples.items()))
+        raise StoreError(
+            f"no row was moved, because the keys are {found}; pass partition_of() the type that scan() returns"
+        )
 
 
 class KeyType:
@@ -81,7 +91,7 @@ class KeyType:
                 raise ScanError(f"scan() returned a key of type {name}, but the keys are {self.name}; {self._advise()}")
 
     def _check_other_callers(self, name: str) -> None:
-        """Apply rule 4."""
+        """Raise ``ScanError`` if the calls that name no keyspace have had only other types than ``name``."""
         named = {*(_class_calls.copy() - self._earlier_class_calls), read_entry(self._table, _NAMED_ENTRY, _NOT_NAMED)}
         named.discard(_NOT_NAMED)
         if named and name not in named:

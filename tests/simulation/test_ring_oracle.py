@@ -12,10 +12,9 @@ import pytest
 from antientropy.core import repair_schedule
 from antientropy.core.repair import SessionStateMachine
 from antientropy.errors import PeerError
-from antientropy.placement import drops as handoff
-from antientropy.placement import strays
+from antientropy.placement import drops, strays
 from antientropy.placement.membership import Placement
-from antientropy.repair.coordinator import coordinator, parts
+from antientropy.repair.coordinator import parts
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.models import RepairOptions, SelectedRange
 from antientropy.repair.outcome import Outcome, SyncedRange
@@ -72,20 +71,19 @@ def select_part_without_senders(ring: Placement, keyspace: str, options: RepairO
 
 
 def trust_absent_senders(outcome: Outcome) -> list[SyncedRange]:
-    senders = {sender for selection in outcome.ranges for sender in selection.send_only}
-    return [replace(part, nodes=part.nodes.union(senders)) for part in list_settled(outcome)]
+    return [replace(part, nodes=part.nodes.union(outcome.store_ids)) for part in list_settled(outcome)]
 
 
-async def trust_failed_part(context: RepairContext, endpoint: str, ranges: list[SelectedRange], turn: int) -> None:
+async def trust_failed_part(context: RepairContext, endpoint: str, ranges: list[SelectedRange], **options: Any) -> None:
     try:
-        await parts.delegate_part(context, endpoint, ranges, turn)
+        await parts.delegate_part(context, endpoint, ranges, **options)
     except PeerError:
         for part in ranges:
             nodes = frozenset({*part.replicas, *part.send_only})
             context.outcome.synced.append(SyncedRange(part.token_range, part.replicas, nodes, 0))
 
 
-async def fail_part(_context: RepairContext, endpoint: str, _request: object) -> None:
+async def fail_part(_context: RepairContext, endpoint: str, *_: object) -> None:
     raise PeerError(endpoint, "has failed")
 
 
@@ -94,7 +92,7 @@ async def do_nothing(*_: object, **__: object) -> None:
 
 
 #: The last checks before a drop would hide a defect in the earlier ones.
-UNCHECKED_OWNERS = (handoff, "_describe_doubt", lambda *_: ""), (handoff._Handoff, "_check_owners", do_nothing)
+UNCHECKED_OWNERS = (drops, "_describe_doubt", lambda *_: ""), (drops._Drops, "_check_owners", do_nothing)
 #: The invariant that must fail, a seed that shows the defect, and the attributes to replace.
 DEFECTS: dict[str, tuple[Any, ...]] = {
     "only the initiator sends strays": ("false_completion", 0, (strays, "check_outcomes", overlook_strays)),
@@ -122,9 +120,9 @@ DEFECTS: dict[str, tuple[Any, ...]] = {
         "early_drop",
         0,
         (parts, "_follow_part", fail_part),
-        (coordinator, "delegate_part", trust_failed_part),
+        (strays, "delegate_part", trust_failed_part),
     ),
-    "stray rows are kept": ("stray_left", 0, (handoff._Handoff, "run", do_nothing)),
+    "stray rows are kept": ("stray_left", 0, (drops._Drops, "run", do_nothing)),
     # A sender that fails is a fault of its own, so only one that a part has omitted can be absent from a settled range.
     "a node drops rows that it has not sent": (
         "early_drop",
@@ -140,8 +138,8 @@ SCHEDULER_DEFECTS: dict[str, tuple[Any, ...]] = {
 }
 #: The same for the seeds with faults of disks. These seeds have one copy of each row.
 DISK_DEFECTS: dict[str, tuple[Any, ...]] = {
-    "two nodes on one database are two copies": ("lost_row", 3, (handoff, "_describe_doubt", lambda *_: "")),
-    "an owner that has restarted counts": ("lost_row", 9, (handoff._Handoff, "_check_owners", do_nothing)),
+    "two nodes on one database are two copies": ("lost_row", 3, (drops, "_describe_doubt", lambda *_: "")),
+    "an owner that has restarted counts": ("lost_row", 9, (drops._Drops, "_check_owners", do_nothing)),
     "a node leaves without a handoff": ("early_leave", 3, (Departure, "hand_off", do_nothing)),
     "a node leaves while it is an owner": (
         "early_leave",

@@ -22,8 +22,8 @@ from antientropy.core.tombstones import versions_in_partitions
 from antientropy.errors import RangeLeasedError, StaleReplicaError, StoreCorruptError
 from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.context import RepairContext
+from antientropy.repair.coordinator.replica_steps import ReplicaSteps
 from antientropy.repair.coordinator.session import RepairSession, SessionResult
-from antientropy.repair.history import RepairedRange
 from antientropy.repair.models import RepairState, SelectedRange
 from antientropy.repair.outcome import SyncedRange
 from antientropy.stores.watermarks import compute_repair_version
@@ -59,9 +59,9 @@ class _LeaseWait:
 class Comparison:
     """Makes the replicas of ``ranges`` equal, and records that in the repair's outcome. Call :meth:`run` once."""
 
-    def __init__(self, context: RepairContext, ranges: Sequence[SelectedRange]) -> None:
+    def __init__(self, context: RepairContext, ranges: Sequence[SelectedRange], replica: ReplicaSteps) -> None:
         self._context, self._progress, self._outcome = context, context.progress, context.outcome
-        self._ranges = ranges
+        self._replica = replica
         self._finished_count = self._unequal_count = 0
         """The progress, in ranges that differ. Equal ranges take no time, so they would make it jump at the start."""
         self._unconfirmed: list[ValidatedRange] = []
@@ -72,17 +72,13 @@ class Comparison:
         """The repaired watermark to record if this repair completes, or 0 if versions are not timestamps."""
         self._batch_client = BatchClient(context, ranges, self._repaired_version)
 
-    async def run(self) -> None:
-        """Compare the ranges, and stream the rows that differ."""
+    async def run(self) -> bool:
+        """Compare the ranges, and stream the rows that differ. Return whether any range was unequal."""
         unequal_ranges = await self._validate()
         await self._repair_unequal_ranges(unequal_ranges)
-        if unequal_ranges and self._outcome.allows_stray_rows:
-            await self._compare_roots()  # A peer may have learned of other owners during the sessions.
-            for selection in self._ranges:  # So may this node.
-                if reason := self._context.describe_change(selection):
-                    self._context.add_fault(selection, reason)
+        return bool(unequal_ranges)
 
-    async def _compare_roots(self) -> list[ValidatedRange]:
+    async def compare_roots(self) -> list[ValidatedRange]:
         """Compare the roots of all ranges, and record the peers that fail or object."""
         results, failures = await self._batch_client.validate(self._outcome.failed_peers)
         self._context.exclude_peers(failures)
@@ -96,7 +92,7 @@ class Comparison:
         context = self._context
         self._progress.set_state(RepairState.COMPARING)
         unequal_ranges, equal_ranges = [], defaultdict[str, list[TokenRange]](list)
-        for result in await self._compare_roots():
+        for result in await self.compare_roots():
             if result.peers and not result.is_equal:
                 unequal_ranges.append(result)
                 continue
@@ -242,7 +238,6 @@ class Comparison:
                 return None
             session = await RepairSession(
                 context,
-                self._progress,
                 tokens,
                 watermarks,
                 differences=[result.differences for result in group],
@@ -292,7 +287,7 @@ class Comparison:
         self._record_conflicts(selection, session)
         result.peers = list(session.peers)
         result.purge_watermarks = versions_in_partitions(session.purge_watermarks, result.partitions)
-        if final_step.complete and selection.send_only and not self._context.node.membership.allows_stray_rows:
+        if final_step.complete and selection.send_only and self._context.node.membership.purges_tombstones:
             # A confirmation would permit purging tombstones that a send-only replica lacks, and it may yet stay.
             self._synced.append(replace(selection, peers=tuple(sorted(result.peers))))
         elif final_step.complete and (not self._repaired_version or final_step.is_settled(self._repaired_version)):
@@ -307,33 +302,20 @@ class Comparison:
             SyncedRange(selection.token_range, selection.replicas, nodes, result.differences.rows)
         )
         self._synced.append(replace(selection, peers=tuple(sorted(result.peers))))
-        if self._outcome.allows_stray_rows:  # The end of the whole repair records the range on all of its owners.
-            return
-        if result.includes_all_replicas and set(result.peers) == set(selection.peers):
+        has_all_replicas = result.includes_all_replicas and set(result.peers) == set(selection.peers)
+        if has_all_replicas and self._context.node.membership.purges_tombstones:
             self._unconfirmed.append(result)
 
     async def confirm(self) -> None:
         """Record the ranges that are synced so far on their replicas and in the history, unless a check is due."""
-        if not self._outcome.is_checked:
+        if not self._replica.is_checked:
             return
         context = self._context
-        unconfirmed, self._unconfirmed = self._unconfirmed, []
-        results = []
-        for result in sorted(unconfirmed, key=lambda result: result.selection.token_range):
-            if reason := self._context.describe_change(result.selection):
-                self._context.add_fault(result.selection, reason)
-            else:
-                results.append(result)
+        unconfirmed, self._unconfirmed = sorted(self._unconfirmed, key=lambda result: result.selection.token_range), []
+        results = [result for result in unconfirmed if context.check_owners(result.selection)]
         await self._batch_client.confirm(results)
         for result in results:
-            entry = RepairedRange(
-                token_range=result.selection.token_range,
-                replicas=(replicas := tuple(sorted(result.selection.replicas))),
-                store_ids=self._outcome.list_store_ids(replicas),
-                repaired_at=self._progress.started_at,
-                differences=result.differences.rows,
-            )
-            context.node.history.add_range(context.keyspace, entry)
+            context.record_repaired(result.selection.token_range, result.selection.replicas, result.differences.rows)
         synced, self._synced = self._synced, []
         if confirmed := [part for part in synced if not context.describe_change(part)]:
             self._outcome.confirmed += sorted(confirmed, key=lambda part: part.token_range)

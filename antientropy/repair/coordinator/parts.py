@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from typing import Final, cast
@@ -25,8 +25,9 @@ import numpy as np
 from antientropy import limits
 from antientropy.core.rows import RowSums
 from antientropy.core.tokens import PARTITIONS, TokenRange, compute_token_ratio, merge_ranges, overlapping_partitions
-from antientropy.errors import PeerError, PeerMessageError
+from antientropy.errors import PeerError, PeerMessageError, StoreError
 from antientropy.repair.coordinator.batches import OBJECTIONS, RING_CHANGE_ADVICE
+from antientropy.repair.coordinator.comparison import Comparison
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.streaming import supervise
 from antientropy.repair.membership import Membership, filter_peers, get_aliases, select_ranges
@@ -53,20 +54,53 @@ def list_nodes(selection: SelectedRange, local_endpoint: str, failed: Collection
     return nodes if is_enough else set()
 
 
-def choose_part(
-    context: RepairContext, pending: list[SelectedRange], able: Collection[str]
+async def run_parts(
+    context: RepairContext,
+    able: Collection[str],
+    compare: Callable[[Sequence[SelectedRange]], Awaitable[Comparison]],
+    delegate: Callable[[str, Sequence[SelectedRange]], Awaitable[None]],
+    *,
+    required: Collection[str] = (),
+    stand_ins: Collection[str] = (),
+) -> list[Comparison]:
+    """Run each part on one of ``able``, or else of ``stand_ins``, and return the comparisons of the local ones."""
+    pending, comparisons = list(context.ranges), list[Comparison]()
+    if context.options.peers and pending and not any(list_nodes(part, context.local_endpoint) for part in pending):
+        context.outcome.scope_faults.append("the selected hosts share no range; select more of them")
+    while pending:
+        coordinator, ranges, pending = _choose_part(context, pending, able, stand_ins)
+        if not ranges:
+            break
+        context.progress.start_part(len(ranges) / (len(ranges) + len(pending)))
+        try:
+            if coordinator == context.local_endpoint:
+                comparisons.append(await compare(ranges))
+            else:
+                context.claimed_ranges = ()  # Two nodes that delegate to each other must not wait for each other.
+                await delegate(coordinator, ranges)
+        except (PeerError, StoreError) as error:
+            if coordinator in required:
+                raise
+            context.exclude_peers({coordinator: error.detail if isinstance(error, PeerError) else f"failed: {error}"})
+            pending = sorted([*ranges, *pending], key=lambda selection: selection.token_range)
+        else:
+            context.progress.set_fraction_done(1.0)
+    return comparisons
+
+
+def _choose_part(
+    context: RepairContext, pending: list[SelectedRange], able: Collection[str], stand_ins: Collection[str]
 ) -> tuple[str, list[SelectedRange], list[SelectedRange]]:
-    """Apply rules 1 and 5. Return the next coordinator, which is one of ``able``, its ranges, and the other ranges."""
+    """Return the next coordinator, its ranges and the other ranges. A range that none can take gets a fault."""
     local_endpoint, outcome = context.local_endpoint, context.outcome
     candidates: dict[SelectedRange, set[str]] = {}
     for selection in pending:
         nodes = list_nodes(selection, local_endpoint, outcome.failed_peers)
         if coordinators := nodes.intersection(selection.holders or selection.replicas, able):
             candidates[selection] = coordinators
-        elif nodes and outcome.allows_stray_rows and local_endpoint not in outcome.failed_peers:
-            # No owner takes a part. Under a placement, this node can coordinate without being an owner.
-            senders = tuple(sorted({*selection.send_only, local_endpoint}))
-            candidates[replace(selection, send_only=senders)] = {local_endpoint}
+        elif nodes and (coordinators := set(stand_ins).difference(outcome.failed_peers)):
+            senders = tuple(sorted({*selection.send_only, *coordinators}))  # They are not owners.
+            candidates[replace(selection, send_only=senders)] = coordinators
         elif missing := sorted(outcome.down_peers.union(outcome.failed_peers).intersection(selection.replicas)):
             reason = f"not compared, because too few replicas are left without {', '.join(missing)}"
             context.add_fault(replace(selection, peers=()), reason)
@@ -75,17 +109,16 @@ def choose_part(
     counts = Counter(endpoint for endpoints in candidates.values() for endpoint in sorted(endpoints))
     coordinator = local_endpoint if local_endpoint in counts or not counts else counts.most_common(1)[0][0]
     ranges = [selection for selection, endpoints in candidates.items() if coordinator in endpoints]
-    return (
-        coordinator,
-        ranges,
-        [selection for selection, endpoints in candidates.items() if coordinator not in endpoints],
-    )
+    others = [selection for selection, endpoints in candidates.items() if coordinator not in endpoints]
+    return coordinator, ranges, others
 
 
 # --- the node that has started the repair ---
 
 
-async def delegate_part(context: RepairContext, coordinator: str, ranges: Sequence[SelectedRange], turn: int) -> None:
+async def delegate_part(
+    context: RepairContext, coordinator: str, ranges: Sequence[SelectedRange], turn: int, silence_seconds: float
+) -> None:
     """Have another node coordinate ``ranges``, and add its result to the outcome.
 
     Raises:
@@ -101,7 +134,7 @@ async def delegate_part(context: RepairContext, coordinator: str, ranges: Sequen
         request = _build_request(context, coordinator, ranges, turn)
         count = math.ceil(compute_token_ratio([selection.token_range for selection in ranges]) * PARTITIONS)
         context.progress.report(f"{coordinator} coordinates {format_count(count, 'partition')}")
-        result = await supervise(_follow_part(context, coordinator, request), check_alive)
+        result = await supervise(_follow_part(context, coordinator, request, silence_seconds), check_alive)
         if result.state == pb.REPAIR_STATE_CANCELLED:
             raise asyncio.CancelledError
         if result.state not in {pb.REPAIR_STATE_COMPLETED, pb.REPAIR_STATE_PARTIAL} and not result.faults:
@@ -133,17 +166,13 @@ def _build_request(
     return encode_report(pb.RepairRequest(keyspace=context.keyspace, held_only=True, part=part), options)
 
 
-async def _follow_part(context: RepairContext, coordinator: str, request: pb.RepairRequest) -> pb.RepairUpdate:
+async def _follow_part(
+    context: RepairContext, coordinator: str, request: pb.RepairRequest, silence_seconds: float
+) -> pb.RepairUpdate:
     """Pass the progress of a part on, and return its last update."""
     progress, previous, update = context.progress, pb.RepairStatistics(), pb.RepairUpdate()
-    # A placement may have no failure detector, so the counters serve as heartbeats.
-    silence_seconds = limits.CALL_ATTEMPTS_MAX * max(1.0, context.node.config.rpc_timeout_seconds)
-    stream = context.node.transport.connect(coordinator, ADMIN_SERVICE).response_stream(
-        "Repair",
-        request,
-        limits.REPAIR_SECONDS_MAX,
-        silence_seconds if context.outcome.allows_stray_rows else limits.REPAIR_SECONDS_MAX,
-    )
+    connection = context.node.transport.connect(coordinator, ADMIN_SERVICE)
+    stream = connection.response_stream("Repair", request, limits.REPAIR_SECONDS_MAX, silence_seconds)
     progress.add_call(request)
     try:
         async with aclosing(stream):
@@ -244,7 +273,7 @@ def select_part(
     return ranges
 
 
-def create_part_encoder() -> Callable[[RepairUpdate], pb.RepairUpdate | None]:
+def create_part_encoder(*, lists_synced: bool) -> Callable[[RepairUpdate], pb.RepairUpdate | None]:
     """Return a function that encodes the updates of one part. It omits most counters, which would outweigh the rows."""
     clock, reported_at = asyncio.get_running_loop().time, -math.inf
 
@@ -255,7 +284,7 @@ def create_part_encoder() -> Callable[[RepairUpdate], pb.RepairUpdate | None]:
             brief = pb.RepairUpdate(message=update.message, kind=kind, state=state, trace=update.trace)  # type: ignore[arg-type] # numbers
             return brief if update.message else None
         message, reported_at = encode_report(pb.RepairUpdate(), update), clock()
-        if not (update.is_last and update.outcome.allows_stray_rows):
+        if not (update.is_last and lists_synced):
             return message
         for entry in update.outcome.synced:
             message.synced.add(

@@ -24,9 +24,9 @@ from antientropy import (
 )
 from antientropy.core.tokens import PARTITION_RANGES
 from antientropy.errors import StoreError
-from antientropy.placement.strays import check_key_types
 from antientropy.repair.rpc.memory import MemoryConnection
 from antientropy.repair.rpc.transport import CallError
+from antientropy.scanned.key_type import check_key_types
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper
 from gossiper.testing import MemoryCluster

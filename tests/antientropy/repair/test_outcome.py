@@ -19,23 +19,23 @@ def sync(token_range: TokenRange, owners: str, nodes: str) -> SyncedRange:
 
 def test_range_is_settled_only_if_it_is_synced_on_all_owners() -> None:
     low, high = sync(LOW, "ab", "abc"), sync(HIGH, "ab", "ab")
-    assert Outcome([], synced=[high, sync(TokenRange(20, 29), "ab", "ac"), low]).list_settled() == [low, high]
+    assert Outcome(synced=[high, sync(TokenRange(20, 29), "ab", "ac"), low]).list_settled() == [low, high]
 
 
 @pytest.mark.parametrize(("failed", "is_settled"), [("b", False), ("c", True)])
 def test_later_failure_of_an_owner_unsettles_its_range(failed: str, is_settled: bool) -> None:
-    outcome = Outcome([], synced=[sync(LOW, "ab", "abc")], failed_peers={failed: "is silent"})
+    outcome = Outcome(synced=[sync(LOW, "ab", "abc")], failed_peers={failed: "is silent"})
     assert bool(outcome.list_settled()) is is_settled
 
 
 def test_fault_of_one_token_unsettles_only_its_range() -> None:
-    outcome = Outcome([], synced=[sync(LOW, "ab", "ab"), high := sync(HIGH, "ab", "ab")])
+    outcome = Outcome(synced=[sync(LOW, "ab", "ab"), high := sync(HIGH, "ab", "ab")])
     outcome.add_fault(TokenRange(9, 9), "conflict")
     assert outcome.list_settled() == [high]
 
 
 def test_fault_is_recorded_once_and_a_node_keeps_its_first_reason() -> None:
-    outcome = Outcome([])
+    outcome = Outcome()
     assert outcome.add_fault(HIGH, "first", ["a"])
     assert not outcome.add_fault(HIGH, "first", ["a"])
     assert outcome.add_fault(LOW, "first")
@@ -45,7 +45,7 @@ def test_fault_is_recorded_once_and_a_node_keeps_its_first_reason() -> None:
 
 
 def test_faults_of_nodes_and_of_the_selection_precede_those_of_ranges() -> None:
-    outcome = Outcome([], failed_peers={"node": "silent"}, scope_faults=["scope"], stale_replicas={"stale": ("a", "b")})
+    outcome = Outcome(failed_peers={"node": "silent"}, scope_faults=["scope"], stale_replicas={"stale": ("a", "b")})
     outcome.add_fault(LOW, "stale")
     node, *others = outcome.list_faults()
     assert ("node" in node.reason, "silent" in node.reason, node.token_ranges) == (True, True, ())
@@ -53,7 +53,7 @@ def test_faults_of_nodes_and_of_the_selection_precede_those_of_ranges() -> None:
 
 
 def test_node_that_has_reported_no_store_has_the_id_zero() -> None:
-    assert Outcome([], store_ids={"a": 7, "c": 9}).list_store_ids("cba") == (9, 0, 7)
+    assert Outcome(store_ids={"a": 7, "c": 9}).list_store_ids("cba") == (9, 0, 7)
 
 
 @pytest.mark.parametrize(
@@ -73,4 +73,4 @@ def test_node_that_has_reported_no_store_has_the_id_zero() -> None:
 def test_repair_with_a_fault_is_partial_unless_it_has_achieved_nothing(
     findings: dict[str, Any], verdict: RepairState
 ) -> None:
-    assert Outcome([], **findings).verdict is verdict
+    assert Outcome(**findings).verdict is verdict

@@ -126,17 +126,15 @@ def observe_sessions(report: Report, counts: Counter[str]) -> Iterator[None]:
 @contextmanager
 def _observe_coordinators(report: Report, counts: Counter[str], scopes: dict[int, Scope | None]) -> Iterator[None]:
     """Check what coordinators request, and add the scope of each session ID that they send to ``scopes``."""
-    run_repair, send = RepairCoordinator.run, MemoryConnection.unary
+    run_repair, send = RepairCoordinator._report_outcome, MemoryConnection.unary
 
-    async def run_observed_repair(coordinator: RepairCoordinator) -> None:
+    async def run_observed_repair(coordinator: RepairCoordinator, run_steps: Any) -> None:
         _REPAIR.set(_Repair())  # Each repair has its own task.
-        await run_repair(coordinator)
+        await run_repair(coordinator, run_steps)
 
     class ObservedSession(RepairSession):
-        def __init__(
-            self, context: Any, progress: Any, tokens: TokenSet, peers: Mapping[str, Any], **options: Any
-        ) -> None:
-            super().__init__(context, progress, tokens, peers, **options)
+        def __init__(self, context: Any, tokens: TokenSet, peers: Mapping[str, Any], **options: Any) -> None:
+            super().__init__(context, tokens, peers, **options)
             self.scope = Scope(f"a session of {context.local_endpoint}", _find_partitions(tokens.ranges), report)
             self.is_shared = len(tokens.ranges) > 1
             repair = _REPAIR.get()
@@ -169,7 +167,7 @@ def _observe_coordinators(report: Report, counts: Counter[str], scopes: dict[int
         return response
 
     with (
-        patch.object(RepairCoordinator, "run", run_observed_repair),
+        patch.object(RepairCoordinator, "_report_outcome", run_observed_repair),
         patch("antientropy.repair.coordinator.comparison.RepairSession", ObservedSession),
         patch.object(MemoryConnection, "unary", send_observed),
     ):

@@ -1,0 +1,32 @@
+"""Composes the coordinator and the participant of a node, for its kinds of replica and its membership."""
+
+from antientropy.placement import drops, strays
+from antientropy.placement.membership import Placement
+from antientropy.repair.coordinator.context import RepairContext
+from antientropy.repair.coordinator.coordinator import OwnerSteps, RepairCoordinator
+from antientropy.repair.coordinator.replica_steps import IndexSteps, ReplicaSteps
+from antientropy.repair.coordinator.scans import ScanClient
+from antientropy.repair.local import LocalNode
+from antientropy.repair.participant.handlers import PeerService
+from antientropy.scanned.replica import ScannedReplica
+from antientropy.scanned.steps import ScanSteps
+
+
+def create_coordinator(context: RepairContext) -> RepairCoordinator:
+    """Return the coordinator of one repair, with the steps of its replica and of its membership."""
+    replica, membership = context.replica, context.node.membership
+    scans = ScanClient(context, reports_silence=(is_placed := isinstance(membership, Placement)))
+    if isinstance(replica, ScannedReplica):
+        steps: ReplicaSteps = ScanSteps(context, replica, scans, holds_turns=is_placed)
+    else:
+        steps = IndexSteps(context, context.node.store_replicas[context.keyspace], scans)
+    if isinstance(membership, Placement):
+        return RepairCoordinator(context, steps, strays.StraySteps(context, membership, steps))
+    return RepairCoordinator(context, steps, OwnerSteps(context, steps))
+
+
+def create_peer_service(node: LocalNode) -> PeerService:
+    """Return the handler of the requests of peers. Any node may own the rows that one with a placement drops."""
+    if isinstance(node.membership, Placement):
+        return PeerService(node, drops.keep, drops.finish, strays.validate)
+    return PeerService(node, drops.keep)
