@@ -16,7 +16,7 @@ Result = TypeVar("Result")
 application_threads: Final = DaemonPool("antientropy application")
 
 
-async def in_thread[*Args](executor: Executor | None, function: Callable[[*Args], Result], *arguments: *Args) -> Result:
+async def in_thread[*Args, T](executor: Executor | None, function: Callable[[*Args], T], *arguments: *Args) -> T:
     """Run a blocking or CPU-bound function in ``executor`` and return its result."""
     return await asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
 

@@ -23,10 +23,8 @@ from antientropy import (
     token_of,
 )
 from antientropy.core.tokens import PARTITION_RANGES
-from antientropy.errors import StoreError
 from antientropy.repair.rpc.memory import MemoryConnection
 from antientropy.repair.rpc.transport import CallError
-from antientropy.scanned.key_type import check_key_types
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper
 from gossiper.testing import MemoryCluster
@@ -401,13 +399,6 @@ def test_primary_repair_is_partial_if_a_peer_names_other_primaries(is_disputed: 
         assert [(C in fault.reason, "other primaries" in fault.reason) for fault in result.faults] == [
             (True, True)
         ] * is_disputed
-
-
-def test_different_key_types_are_named_with_one_node_each() -> None:
-    check_key_types({A: "int", B: "int"})
-    with pytest.raises(StoreError) as raised:
-        check_key_types({A: "int", B: "str", C: "int"})
-    assert [word in str(raised.value) for word in ("int", "str", A, B, C)] == [True, True, True, True, False]
 
 
 @pytest.mark.parametrize("has_stray_rows", [False, True])

@@ -6,9 +6,9 @@ import threading
 
 import pytest
 
-from antientropy.errors import ScanError
+from antientropy.errors import ScanError, StoreError
 from antientropy.scanned import key_type
-from antientropy.scanned.key_type import KeyType, count_class_call
+from antientropy.scanned.key_type import KeyType, check_key_types, count_class_call
 
 
 @pytest.fixture(autouse=True)
@@ -66,3 +66,11 @@ def test_table_that_fails_is_logged_and_neither_fails_the_caller_nor_delays_an_e
     (keys := bind(Table())).check_named_key(b"i1")
     assert (keys.name, [thread.daemon for thread in threads]) == ("int", [True])
     assert [(record.name, "outage" in record.getMessage()) for record in caplog.records] == [(key_type.__name__, True)]
+
+
+def test_different_key_types_are_named_with_one_node_each() -> None:
+    a, b, c = "a:1", "b:1", "c:1"
+    check_key_types({a: "int", b: "int"})
+    with pytest.raises(StoreError) as raised:
+        check_key_types({a: "int", b: "str", c: "int"})
+    assert [word in str(raised.value) for word in ("int", "str", A, B, C)] == [True, True, True, True, False]
