@@ -64,7 +64,7 @@ def serve_sqlite(pipe: Connection, directory: Path, config: GossipConfig, factor
     async def wait_for_tree(_member: AsyncGossiper) -> None:
         await (guest := store._store._guest).get_node(None)  # noqa: SLF001 - readiness does not wait for the hash tree
         node = guest._node  # noqa: SLF001 - as above
-        await node.repair_service.describe(node.keyspace)
+        await node.engine.describe(node.keyspace)
 
     started_at = time.process_time()
     with gossiper, suppress(EOFError):
@@ -83,7 +83,7 @@ def serve_kvstore(pipe: Connection, directory: Path, config: GossipConfig, facto
         gossiper, started_at = AsyncGossiper(config, own_thread=False), time.process_time()
         async with ShardedNode(gossiper, rows, replication_factor=factor, schedule=_NO_REPAIRS) as node:
             await node.wait_ready()
-            await node.repair_service.describe(node.keyspace)
+            await node.engine.describe(node.keyspace)
             pipe.send(describe_start(time.process_time() - started_at, rows.row_count))
             with suppress(EOFError):
                 while True:

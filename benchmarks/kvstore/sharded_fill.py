@@ -59,7 +59,7 @@ def serve(pipe: Connection, directory: Path, endpoint: str, seed: str) -> None:
         config = GossipConfig(cluster_name="fill", listen=endpoint, seeds=(seed,), data_dir=directory)
         with LmdbRowStore(directory / "rows") as store:
             async with ShardedNode(AsyncGossiper(config), store, schedule=SchedulerSettings(enabled=False)) as node:
-                await node.repair_service.describe(node.keyspace)
+                await node.engine.describe(node.keyspace)
                 pipe.send(None)
                 await node.wait_ready()
                 pipe.send(store.row_count)

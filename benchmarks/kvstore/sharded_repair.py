@@ -33,7 +33,7 @@ async def count_repair(cluster: Cluster, name: str) -> Json:
     transport.calls.clear()
     for store in cluster.stores:
         store.rows_read = 0
-    service, keyspace = coordinator.repair_service, coordinator.keyspace
+    service, keyspace = coordinator.engine, coordinator.keyspace
     # Without a selection, other nodes would coordinate the remaining partitions, and their calls would not be counted.
     held_ranges = tuple(part.token_range for part in service.membership.ranges(keyspace))
     last = await service.run(keyspace, RepairOptions(token_ranges=held_ranges))

@@ -106,7 +106,7 @@ class Replica:
     async def update_index(self) -> None:
         """Apply pending changes to the index, so that this work is not counted as part of the next repair."""
         assert self._service is not None
-        await self._service.describe("rows")
+        await self._service._engine.describe("rows")  # noqa: SLF001 - not for applications
 
     async def stop(self) -> None:
         """Stop the service, the server and the store so that the process can exit."""

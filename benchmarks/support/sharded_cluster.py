@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from random import Random
 from typing import Any, Final
+from unittest.mock import patch
 
 from antientropy import LmdbRowStore, RepairConfig, Row, SchedulerSettings
 from antientropy.core.rows import RowBatch
@@ -113,14 +114,14 @@ class Cluster:
             self._stack.enter_context(self.stores[-1])
             self.transports.append(CountingTransport(config))
             self._stack.push_async_callback(self.transports[-1].close)
-            node = ShardedNode(
-                AsyncGossiper(config),
-                self.stores[-1],
-                replication_factor=REPLICATION_FACTOR,
-                config=RepairConfig(scrub_period_seconds=0),
-                schedule=SchedulerSettings(enabled=False),
-                transport=self.transports[-1],
-            )
+            with patch("antientropy.engine.GrpcPeerTransport", return_value=self.transports[-1]):
+                node = ShardedNode(
+                    AsyncGossiper(config),
+                    self.stores[-1],
+                    replication_factor=REPLICATION_FACTOR,
+                    config=RepairConfig(scrub_period_seconds=0),
+                    schedule=SchedulerSettings(enabled=False),
+                )
             self.nodes.append(await self._stack.enter_async_context(node))
         async with asyncio.timeout(HANDOFF_SECONDS_MAX):
             while not self._is_at_rest():  # noqa: ASYNC110 - no event spans several nodes

@@ -36,7 +36,7 @@ def test_ten_lost_rows_move_ten_rows_with_one_scan_per_node_and_a_check() -> Non
         assert [node.scan_count for node in nodes] == [2, 1, 1, 1, 1, 1]
         assert are_placed(nodes)
         assert (result.selected_ratio, result.notes, result.store_count) == (1, (), 6)
-        assert sum((await nodes[0].service.describe("kv")).held_ratios.values()) == 3
+        assert sum((await nodes[0].service._engine.describe("kv")).held_ratios.values()) == 3
 
 
 def test_descent_finds_lost_rows() -> None:
@@ -347,7 +347,7 @@ def test_drop_ends_when_the_turn_is_lost() -> None:
     async def _(cluster: MemoryCluster) -> None:
         nodes = a, _ = await start(cluster, 2, "a")
         set_ring(nodes, "b")
-        scanner = a.service.node.turns
+        scanner = a.service._engine.node.turns
         a.hooks["drop"] = lambda _: scanner.close(scanner._find_turn("kv") or 0)  # As after a long pause.
         result = await a.repair()
         assert (result.state, len(a.dropped)) == (RepairState.PARTIAL, 1)
@@ -385,7 +385,9 @@ def test_scheduler_repairs_and_hands_off_also_on_a_node_that_owns_nothing() -> N
         for node in nodes:
             await RepairScheduler(node.service, SchedulerSettings(period_seconds=60)).start()
         await asyncio.sleep(70)
-        assert {info.state for node in nodes for info in await node.service.history()} == {RepairState.COMPLETED}
+        assert {info.state for node in nodes for info in await node.service._engine.history()} == {
+            RepairState.COMPLETED
+        }
         set_ring(nodes, "bc")
         await cluster.wait_until(lambda: are_placed(nodes), 130)
         del nodes[1].rows["key0"]

@@ -68,11 +68,13 @@ def test_one_repair_from_any_node_leaves_each_row_on_exactly_its_owners(seed: in
         assert not any(node.service.metrics.value("antientropy_stray_rows", keyspace="kv") for node in nodes)
         assert [update.progress for update in updates] == sorted(update.progress for update in updates)
         assert {update.repair_id for update in updates} == {result.repair_id}
-        assert [len(await node.service.history()) for node in nodes] == [2 * (node is nodes[seed]) for node in nodes]
+        assert [len(await node.service._engine.history()) for node in nodes] == [
+            2 * (node is nodes[seed]) for node in nodes
+        ]
         moved = [node.service.metrics.value("antientropy_rows_moved_total", keyspace="kv") for node in nodes]
         assert sum(moved) == result.statistics.rows_moved
         for node in nodes:
-            assert all(summary.repaired_at for summary in await node.service.summarize("kv"))
+            assert all(summary.repaired_at for summary in await node.service._engine.summarize("kv"))
 
 
 def test_equal_ring_costs_one_scan_per_node_and_bytes_that_do_not_grow_with_its_rows() -> None:
@@ -166,20 +168,20 @@ def test_one_cancellation_ends_the_repair_on_all_nodes(place_of_cancellation: st
         b.hooks["merge"], a.rows["key0"] = merge_slowly, (1, "v")
         task = asyncio.create_task(a.repair())
         await has_started.wait()
-        ((whole,), (part,)) = await a.service.active_repairs(), await b.service.active_repairs()
+        ((whole,), (part,)) = await a.service._engine.active_repairs(), await b.service._engine.active_repairs()
         assert part.parent_id == whole.repair_id
         if place_of_cancellation == "crash":
             await cluster.kill(a.member)
             await asyncio.gather(task, asyncio.sleep(2 * limits.LEASE_SECONDS), return_exceptions=True)
         else:
             await (
-                a.service.cancel(whole.repair_id)
+                a.service._engine.cancel(whole.repair_id)
                 if place_of_cancellation == "initiator"
-                else b.service.cancel(part.repair_id)
+                else b.service._engine.cancel(part.repair_id)
             )
             assert (await task).state is RepairState.CANCELLED
             await asyncio.sleep(5)
-        assert ([await node.service.active_repairs() for node in nodes], a.dropped) == ([[], [], []], [])
+        assert ([await node.service._engine.active_repairs() for node in nodes], a.dropped) == ([[], [], []], [])
         await cluster.converged()
         assert (await c.repair()).state is RepairState.COMPLETED
 
@@ -331,7 +333,7 @@ async def schedule(nodes: list[Node], period_seconds: float = 600) -> list[Repai
 
 
 async def count_repairs(nodes: list[Node]) -> list[int]:
-    return [len(await node.service.history()) for node in nodes]
+    return [len(await node.service._engine.history()) for node in nodes]
 
 
 def test_schedulers_share_one_repair_per_period_and_take_over_from_each_other() -> None:
@@ -388,7 +390,7 @@ def test_scheduler_retries_until_a_former_owner_has_sent_its_rows() -> None:
         b.hooks["scan"] = fail
         await schedule(nodes, 3600)
         await asyncio.sleep(130)
-        assert not any(summary.repaired_at for summary in await a.service.summarize("kv"))
+        assert not any(summary.repaired_at for summary in await a.service._engine.summarize("kv"))
         b.hooks.clear()
         await cluster.wait_until(lambda: are_placed(nodes), 200)
 
@@ -422,7 +424,7 @@ def test_work_of_a_scheduler_grows_linearly_with_the_keyspaces() -> None:
             member = await cluster.start_node(setup=attach)
             await RepairScheduler(services[0]).start()
             await asyncio.sleep(130)
-            assert len(await services[0].history()) == keyspace_count
+            assert len(await services[0]._engine.history()) == keyspace_count
             await cluster.stop(member)
 
     assert counts[1] <= 6.5 * counts[0]

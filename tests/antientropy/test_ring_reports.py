@@ -37,7 +37,7 @@ def test_repair_that_waits_for_a_drop_says_so_and_is_not_at_100_percent() -> Non
         c.hooks["drop"] = drop_slowly
         first = asyncio.create_task(a.repair())
         await is_dropping.wait()
-        assert (await a.service.active_repairs())[0].progress < 1
+        assert (await a.service._engine.active_repairs())[0].progress < 1
         first.cancel()
         await asyncio.wait({first})
         messages = [update.message async for update in a.service.repair("kv")]

@@ -38,7 +38,7 @@ async def test_client_requests_and_repairs_create_spans(tmp_path: Path, monkeypa
         _ = [chunk async for chunk in stub.Scan(kvstore_pb2.ScanRequest(), timeout=TIMEOUT_SECONDS)]
         with pytest.raises(grpc.aio.AioRpcError):
             await stub.Write(kvstore_pb2.WriteRequest(), timeout=TIMEOUT_SECONDS)
-        _ = [update async for update in node.sharded.repair_service.repair("kv", RepairOptions())]
+        _ = [update async for update in node.sharded.engine.repair("kv", RepairOptions())]
     spans = exporter.get_finished_spans()
     write, scan, rejected_write = [span for span in spans if span.name.startswith("kvstore")]
     assert (write.name, f"{write.context.trace_id:032x}", write.status.is_ok) == ("kvstore Write", TRACE_ID, True)

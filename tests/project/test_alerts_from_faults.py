@@ -161,7 +161,7 @@ async def test_stopped_kvstore_node_fires_and_a_decommissioned_one_does_not(
     await cluster.grow_and_fill(
         4, forget_seconds=120, **SLOW_GOSSIP
     )  # A node owns its data even after gossip has forgotten it.
-    await cluster[4].decommission()
+    await cluster[4].commands.decommission()
     await observe(6)
     await cluster.nodes.pop(4).stop()
     scraper.expect(during="1h")

@@ -9,10 +9,12 @@ from typing import Any
 
 import pytest
 
+from antientropy import engine, scheduler
 from antientropy.core import repair_schedule
 from antientropy.core.repair import SessionStateMachine
 from antientropy.errors import PeerError
 from antientropy.placement import drops, strays
+from antientropy.placement.departure import Departure
 from antientropy.placement.membership import Placement
 from antientropy.repair.coordinator import parts
 from antientropy.repair.coordinator.context import RepairContext
@@ -20,8 +22,6 @@ from antientropy.repair.models import RepairOptions, SelectedRange
 from antientropy.repair.outcome import Outcome, SyncedRange
 from antientropy.scanned.application import StoreAdapter
 from antientropy.scanned.store import ScannedStore
-from antientropy.service import api, scheduler
-from antientropy.service.departure import Departure
 from antientropy.v1.admin_pb2 import RepairPart
 from antientropy.v1.repair_pb2 import ValidateResponse
 from tests.simulation.options import Options
@@ -127,13 +127,13 @@ DEFECTS: dict[str, tuple[Any, ...]] = {
     "a node drops rows that it has not sent": (
         "early_drop",
         0,
-        (api, "select_part", select_part_without_senders),
+        (engine, "select_part", select_part_without_senders),
         (Outcome, "list_settled", trust_absent_senders),
     ),
 }
 #: The same for the schedulers. These defects show only after the faults, which can therefore be short.
 SCHEDULER_DEFECTS: dict[str, tuple[Any, ...]] = {
-    "no scheduler starts a repair": ("no_convergence", 6, (scheduler.RepairScheduler, "_check", do_nothing)),
+    "no scheduler starts a repair": ("no_convergence", 6, (scheduler.Scheduler, "_check", do_nothing)),
     "repairs are due too early": ("scan_rate", 14, (repair_schedule, "DUE_FRACTION_MIN", -0.2)),
 }
 #: The same for the seeds with faults of disks. These seeds have one copy of each row.

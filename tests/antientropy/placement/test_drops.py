@@ -113,7 +113,7 @@ def test_slow_drop_reports_its_progress_and_the_calls_of_its_node(monkeypatch: p
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, b = await start_handoff(cluster)
-        a.hooks["drop"] = lambda _: asyncio.sleep(2 * a.service.node.config.rpc_timeout_seconds)
+        a.hooks["drop"] = lambda _: asyncio.sleep(2 * a.service._engine.node.config.rpc_timeout_seconds)
         assert ((await b.repair()).state, a.rows) == (RepairState.COMPLETED, {})
 
     _request, *reports, last = finishes
@@ -165,7 +165,7 @@ def test_owner_that_has_lost_the_turn_confirms_nothing(moment: str) -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, b = await start_handoff(cluster)
-        b.rows, turns, merged = ROWS.copy(), b.service.node.turns, list[Any]()
+        b.rows, turns, merged = ROWS.copy(), b.service._engine.node.turns, list[Any]()
 
         def end_turn(rows: Rows) -> None:
             merged.extend(rows)
@@ -208,7 +208,7 @@ def test_first_repair_of_a_leaving_node_checks_the_owner_and_drops_nothing(monke
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, b = await start_handoff(cluster)
-        a.service.node.keeps_stray_rows = True
+        a.service._engine.node.keeps_stray_rows = True
         result = await a.repair()
         assert (result.state, result.handed_off, a.rows, b.rows) == (RepairState.COMPLETED, PARTITIONS, ROWS, ROWS)
 
@@ -233,7 +233,7 @@ def test_owner_merges_the_rows_of_a_store_without_drop_only_if_it_leaves(
         for endpoint in A, B:
             await cluster.start_node(endpoint, setup=attach)
         await cluster.converged()
-        services[0].node.keeps_stray_rows = is_leaving
+        services[0]._engine.node.keeps_stray_rows = is_leaving
         result = await services[0].run("kv")
         assert (result.state, result.handed_off, result.stray_rows) == (RepairState.COMPLETED, (0,), {A: 3})
 
@@ -362,7 +362,7 @@ def test_range_does_not_count_as_repaired_if_a_node_could_not_report_its_stray_r
         a, b = await start_handoff(cluster)
         result = await b.repair()
         assert (list(result.skipped), a.rows) == ([A], ROWS)
-        assert not b.service.node.history.ranges("kv")
+        assert not b.service._engine.node.history.ranges("kv")
 
 
 def test_sender_that_names_other_owners_is_named_and_sends_nothing() -> None:
@@ -379,13 +379,13 @@ def test_all_owners_record_a_repair_unless_it_is_restricted() -> None:
     async def _(cluster: MemoryCluster) -> None:
         a, b, c = await start_handoff(cluster, "bc")
         await a.repair(force=True)
-        assert not any(node.service.node.history.ranges("kv") for node in (a, b, c))
+        assert not any(node.service._engine.node.history.ranges("kv") for node in (a, b, c))
         b.rows.popitem()
         await a.repair()
-        (entry,) = a.service.node.history.ranges("kv")
+        (entry,) = a.service._engine.node.history.ranges("kv")
         assert (entry.token_range, entry.replicas, entry.differences) == (TokenRange.full(), (B, C), 1)
         assert len({0, *entry.store_ids}) == 3
-        assert b.service.node.history.ranges("kv") == c.service.node.history.ranges("kv") == [entry]
+        assert b.service._engine.node.history.ranges("kv") == c.service._engine.node.history.ranges("kv") == [entry]
 
 
 @pytest.mark.parametrize("is_disputed", [False, True])

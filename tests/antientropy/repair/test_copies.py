@@ -122,7 +122,7 @@ async def test_owner_without_a_table_is_no_copy(has_gossip: bool) -> None:
             await stack.enter_async_context(member or services[-1])
             await (member.wait_joined() if member else asyncio.sleep(0))
         async with asyncio.timeout(60):
-            while not services[0].membership.is_alive(endpoints[1]):
+            while not services[0]._engine.membership.is_alive(endpoints[1]):
                 await asyncio.sleep(0.05)
         result = await services[0].run("kv")
     assert (result.state, "give it a system_table" in result.message) == (RepairState.PARTIAL, True)
@@ -208,7 +208,7 @@ async def test_rows_do_not_cross_clusters(peer_cluster: str, has_row_store: bool
             services.append(await stack.enter_async_context(service))
         if has_row_store and peer_cluster == "staging":
             with pytest.raises(RepairError, match="another cluster"):
-                await services[0].copy("kv", endpoints[1], range(256))
+                await services[0]._engine.copy("kv", endpoints[1], range(256))
         assert ("another cluster" in (await services[0].run("kv")).message) is (peer_cluster == "staging")
     counts = [store.row_count for store in row_stores] if has_row_store else list(map(len, tables))
     assert counts == ([1, 1] if peer_cluster == "staging" else [2, 2])
@@ -230,7 +230,7 @@ def test_every_call_that_opens_something_names_the_cluster() -> None:
 
         cluster.network.faults = record
         await a.repair()
-        await a.service.summarize("kv", ask_peers=True)
+        await a.service._engine.summarize("kv", ask_peers=True)
         assert requests.keys() == types.keys()
         transport = memory.MemoryPeerTransport(cluster.network, a.member.endpoint)
         for method, request in requests.copy().items():
@@ -272,7 +272,7 @@ def test_empty_replacement_is_repaired_without_waiting_for_the_period(replaced: 
         nodes[replaced] = await start_node(replaced, rows := list[Any](), 9)
         await cluster.converged()
         for _, service in nodes:
-            assert rows or not any(each.repaired_at for each in await service.summarize("kv", ask_peers=True))
+            assert rows or not any(each.repaired_at for each in await service._engine.summarize("kv", ask_peers=True))
         await asyncio.sleep(125 if replaced == 0 else 35)  # A scheduler that has just started waits for its peers.
         assert rows == [("city", 1, "Paris")]
         assert all(each.repaired_at for each in await nodes[1][1].summarize("kv", ask_peers=True))
@@ -287,7 +287,7 @@ async def test_history_on_disk_counts_only_for_the_same_store(kind: str, tmp_pat
             store = row_store if kind == "row store" else ApplicationStore(list, len, system_table=tables[name])
             config = RepairConfig(data_dir=tmp_path)
             async with RepairService({"kv": store}, FixedMembership("127.0.0.1:1", []), config) as service:
-                (summary,) = await service.summarize("kv")
+                (summary,) = await service._engine.summarize("kv")
                 row_store.put(b"key", b"value", version_min=1)
                 await service.run("kv")
         return summary.repaired_at is not None

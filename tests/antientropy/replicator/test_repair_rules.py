@@ -15,12 +15,12 @@ from replicated_dicts import HOUR
 from antientropy import RepairError, RepairState, RepairUpdate
 from antientropy.errors import RepairRequestError, StoreError
 from antientropy.gossip import build_gossip_key
+from antientropy.pause import RepairPause
 from antientropy.repair.models import RepairStatistics
 from antientropy.repair.running import finish_repair
 from antientropy.replicator.core.repair_status import DISTANCE_SECONDS_MIN, Attempt, RepairStatus
 from antientropy.replicator.status import SharedStatus
 from antientropy.replicator.triggers import RepairTriggers
-from antientropy.service.pause import RepairPause
 from gossiper import AsyncGossiper, EndpointView, EventsMissed, Status
 from gossiper.core.model.messages import VersionedValue
 from gossiper.testing import run

@@ -73,4 +73,4 @@ def test_different_key_types_are_named_with_one_node_each() -> None:
     check_key_types({a: "int", b: "int"})
     with pytest.raises(StoreError) as raised:
         check_key_types({a: "int", b: "str", c: "int"})
-    assert [word in str(raised.value) for word in ("int", "str", A, B, C)] == [True, True, True, True, False]
+    assert [word in str(raised.value) for word in ("int", "str", a, b, c)] == [True, True, True, True, False]

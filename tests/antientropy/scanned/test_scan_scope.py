@@ -34,7 +34,7 @@ def list_keys(ranges: Sequence[TokenRange]) -> set[str]:
 
 
 def get_replica(node: Node) -> Any:
-    return node.service.node.replicas["kv"]
+    return node.service._engine.node.replicas["kv"]
 
 
 @pytest.fixture

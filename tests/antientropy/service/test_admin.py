@@ -26,6 +26,7 @@ from fake_repair import (
 from raw_channels import open_member_channel
 from token_ring import token_ring
 
+from antientropy import admin
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import (
@@ -39,7 +40,6 @@ from antientropy.errors import (
 from antientropy.repair.models import FlowPreview, RangeSummary, RepairState, RepairStatistics, ScheduledRange
 from antientropy.repair.rpc.reports import encode_report
 from antientropy.repair.rpc.throttle import Throttle
-from antientropy.service import admin
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
 

@@ -35,7 +35,7 @@ def test_existing_table_is_repaired_and_purged_with_one_scan() -> None:
                     transport=MemoryPeerTransport(network, endpoint),
                     clock=clock,
                 )
-                serve(network, endpoint, service.peer_service)
+                serve(network, endpoint, service._engine.peer_service)
                 services.append(await stack.enter_async_context(service))
             for service in (*services, *services):  # A purge needs two repairs, and each side coordinates.
                 assert (await service.run("kv")).state is RepairState.COMPLETED

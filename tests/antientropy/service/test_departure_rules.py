@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from antientropy import RepairError, RepairOptions, RepairState, RepairUpdate
+from antientropy.placement import departure
+from antientropy.placement.departure import Departure
 from antientropy.repair.models import RepairStatistics
-from antientropy.service import departure
-from antientropy.service.departure import Departure
 from gossiper.testing import run
 
 COMPLETED, PARTIAL, CANCELLED = RepairState.COMPLETED, RepairState.PARTIAL, RepairState.CANCELLED

@@ -26,7 +26,7 @@ async def serve():
             await asyncio.sleep(0.1)
             if not store.row_count:
                 break
-        await asyncio.wrap_future(service.node.replicas["kv"].rebuild())
+        await asyncio.wrap_future(service._engine.node.replicas["kv"].rebuild())
     print("rows:", store.row_count)
 """
 SHARDED_STORE = """

@@ -13,10 +13,10 @@ from placed_dicts import ENDPOINTS, Node
 from replicated_dicts import HOUR, Store, count_scans, in_cluster, number_rows, start_settled
 
 from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairScheduler, RepairService, SchedulerSettings
+from antientropy.host import find_guest
+from antientropy.pause import PAUSE_FILE_NAME, PAUSE_KEY
 from antientropy.repair.rpc.memory import ServicerHandler
 from antientropy.repair.rpc.transport import CallError
-from antientropy.service.checks import identify_member, services_by_member
-from antientropy.service.pause import PAUSE_FILE_NAME, PAUSE_KEY
 from antientropy.v1 import admin_pb2 as pb
 from gossiper import AsyncGossiper
 from gossiper.testing import MemoryCluster
@@ -25,9 +25,10 @@ PERIOD_SECONDS = 60
 
 
 async def call(target: AsyncGossiper | RepairService, method: str, **fields: Any) -> Any:
-    service = target if isinstance(target, RepairService) else services_by_member[identify_member(target)]
+    guest = target if isinstance(target, RepairService) else find_guest(target)
+    admin = guest._admin if isinstance(guest, RepairService) else guest._host.admin
     request = getattr(pb, f"{method}Request")(**fields)
-    return (await ServicerHandler(service.admin).unary(method, request, "operator")).schedule
+    return (await ServicerHandler(admin).unary(method, request, "operator")).schedule
 
 
 async def pause(target: AsyncGossiper | RepairService) -> Any:
@@ -74,7 +75,7 @@ def test_pause_through_one_node_stops_all_schedulers_but_no_manual_repair() -> N
         assert not await is_repairing(*nodes)
         assert read_gauges(cluster) == {1}
         assert (await call(nodes[0].member, "GetSchedule")).paused
-        assert [bool(node.service.scheduler.status().ranges) for node in nodes] == [True, False, False]
+        assert [bool(node.service._admin.scheduler.status().ranges) for node in nodes] == [True, False, False]
         assert (await nodes[1].repair()).state.value == "completed"
         await resume(nodes[1].member)
         assert await is_repairing(*nodes)
@@ -145,7 +146,7 @@ def test_full_disk_does_not_prevent_a_pause() -> None:
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         node, _ = [await start_scheduled(cluster, name) for name in "ab"]
-        with patch("antientropy.service.pause.replace_file", Mock(side_effect=OSError("no space left"))):
+        with patch("antientropy.pause.replace_file", Mock(side_effect=OSError("no space left"))):
             assert not (await pause(node.member)).pause.is_saved
             await asyncio.sleep(5)
         assert read_gauges(cluster) == {1}
@@ -158,7 +159,7 @@ def test_node_without_active_gossip_rejects_the_command() -> None:
         await store.member.leave()
         with pytest.raises(CallError, match="another node"):
             await pause(store.member)
-        assert not services_by_member[identify_member(store.member)].pause.is_paused
+        assert not find_guest(store.member).engine.pause.is_paused
 
 
 def test_pause_stops_the_repairs_of_replicators_but_fills_a_new_store() -> None:
@@ -193,7 +194,7 @@ async def test_service_without_gossip_keeps_its_own_pause_in_a_private_file(tmp_
     path = tmp_path / "new" / PAUSE_FILE_NAME
     assert path.stat().st_mode & 0o077 == 0
     async with create() as service:
-        assert service.scheduler.status().paused
+        assert service._admin.scheduler.status().paused
     path.write_bytes(b"\xff damaged")
     async with create() as service:
-        assert not service.scheduler.status().paused
+        assert not service._admin.scheduler.status().paused

@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import pytest
 from placed_dicts import ENDPOINTS, in_cluster
 
-from antientropy.service import pause as pause_module
-from antientropy.service.pause import INITIAL_PAUSE, PAUSE_KEY, RepairPause
+from antientropy import pause as pause_module
+from antientropy.pause import INITIAL_PAUSE, PAUSE_KEY, RepairPause
 from gossiper.testing import MemoryCluster
 from peerkit import files
 

@@ -17,7 +17,6 @@ from antientropy import (
     ConfigError,
     MemoryRowStore,
     RepairConfig,
-    RepairScheduler,
     RepairState,
     SchedulerSettings,
     TokenRange,
@@ -25,6 +24,7 @@ from antientropy import (
 from antientropy.core.repair_schedule import DAY_SECONDS, RangeState, RepairSchedule, Window
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.repair.membership import ReplicatedRange
+from antientropy.scheduler import Scheduler
 from peerkit.rpc.fake_network import Fault, FaultKind
 
 LOW, HIGH = TokenRange(0, TOKEN_MAX // 2), TokenRange(TOKEN_MAX // 2 + 1, TOKEN_MAX)
@@ -161,7 +161,7 @@ def short_delays() -> Iterator[None]:
 
 
 @asynccontextmanager
-async def scheduled_cluster(tmp_path: Path) -> AsyncIterator[tuple[Cluster, list[RepairScheduler]]]:
+async def scheduled_cluster(tmp_path: Path) -> AsyncIterator[tuple[Cluster, list[Scheduler]]]:
     stores = [MemoryRowStore() for _ in range(2)]
     for store in stores:
         store.apply(make_rows(200))
@@ -169,7 +169,7 @@ async def scheduled_cluster(tmp_path: Path) -> AsyncIterator[tuple[Cluster, list
     async with memory_cluster(*stores, config=lambda number: RepairConfig(data_dir=tmp_path / str(number))) as cluster:
         replicas = tuple(cluster.ring.endpoints)
         cluster.ring.parts = [ReplicatedRange(part, replicas, replicas[n]) for n, part in enumerate((LOW, HIGH))]
-        schedulers = [RepairScheduler(cluster[number].service) for number in range(2)]
+        schedulers = [Scheduler(cluster[number].service) for number in range(2)]
         try:
             yield cluster, schedulers
         finally:
@@ -196,9 +196,9 @@ async def test_paused_or_stopped_scheduler_reports_no_next_repair(tmp_path: Path
 
         await scheduler.start()
         await wait_until(has_next_repair)
-        scheduler.pause()
+        await cluster[0].service.pause.set_paused(is_paused=True)
         assert not has_next_repair()
-        scheduler.resume()
+        await cluster[0].service.pause.set_paused(is_paused=False)
         assert has_next_repair()
         await scheduler.stop()
         assert not has_next_repair()
@@ -218,7 +218,7 @@ async def test_nodes_repair_their_primary_ranges_and_schedule_survives_restart(t
         )
         await schedulers[0].stop()
         await cluster.restart(0)
-        restarted = RepairScheduler(cluster[0].service)
+        restarted = Scheduler(cluster[0].service)
         await restarted.start()
         await wait_until(lambda: len(restarted.status().ranges) > 0)
         assert restarted.status().ranges[0].due_at > cluster.clock() + 1_000
@@ -241,7 +241,7 @@ async def test_failed_repair_is_reported_and_retried(tmp_path: Path) -> None:
         assert schedulers[0].status().ranges[0].failures == 0
 
 
-@patch("antientropy.service.scheduler.SCHEDULED_REPAIR_SECONDS_MAX", 0.3)
+@patch("antientropy.scheduler.SCHEDULED_REPAIR_SECONDS_MAX", 0.3)
 @pytest.mark.usefixtures("short_delays")
 async def test_timed_out_or_stopped_repair_releases_resources(tmp_path: Path) -> None:
     async with scheduled_cluster(tmp_path) as (cluster, schedulers):
@@ -260,15 +260,16 @@ async def test_timed_out_or_stopped_repair_releases_resources(tmp_path: Path) ->
 @pytest.mark.usefixtures("short_delays")
 async def test_paused_or_disabled_scheduler_starts_no_repair(tmp_path: Path) -> None:
     async with scheduled_cluster(tmp_path) as (cluster, schedulers):
-        schedulers[0].pause()
+        await cluster[0].service.pause.set_paused(is_paused=True)
         await schedulers[0].start()
         await wait_until(lambda: len(schedulers[0].status().ranges) > 0)
         await asyncio.sleep(0.1)
         assert schedulers[0].status().paused
         assert await cluster[0].service.history() == []
-        schedulers[0].resume()
+        await cluster[0].service.pause.set_paused(is_paused=False)
+        schedulers[0].wake()
         await wait_until(lambda: schedulers[0].status().ranges[0].repaired_at is not None)
-        disabled_scheduler = RepairScheduler(cluster[1].service, SchedulerSettings(enabled=False))
+        disabled_scheduler = Scheduler(cluster[1].service, SchedulerSettings(enabled=False))
         await disabled_scheduler.start()
         assert disabled_scheduler.status().stopped
         assert not disabled_scheduler.is_running
@@ -279,7 +280,7 @@ async def test_range_with_a_single_replica_is_repaired() -> None:
     store = MemoryRowStore()
     store.apply(make_rows(10))
     async with memory_cluster(store) as cluster:
-        scheduler = RepairScheduler(cluster[0].service)
+        scheduler = Scheduler(cluster[0].service)
         await scheduler.start()
         try:
             await wait_until(lambda: any(entry.repaired_at is not None for entry in scheduler.status().ranges))

@@ -94,7 +94,7 @@ async def test_bulk_copy_moves_rows_only_to_an_owner(endpoints: tuple[str, str],
         RepairService({"kv": stores[1]}, placement=lambda _: owners, listen=b),
     ):
         with nullcontext() if is_owner else pytest.raises(RepairError, match="share"):
-            await service.copy("kv", b, [MemoryRowStore.partition_of(row.key)])
+            await service._engine.copy("kv", b, [MemoryRowStore.partition_of(row.key)])
     assert (stores[0].get(row.key) == row) == is_owner
 
 
@@ -168,7 +168,7 @@ async def test_full_repair_rebuilds_each_index_once() -> None:
             service = RepairService({"kv": store}, placement=lambda p: (nodes * 2)[p // 52 :][:2], listen=node)
             services.append(await stack.enter_async_context(service))
         assert (await services[0].run("kv", RepairOptions(full=True))).state is RepairState.COMPLETED
-        assert {service.node.replicas["kv"].epoch for service in services} == {1}
+        assert {service._engine.node.replicas["kv"].epoch for service in services} == {1}
 
 
 async def test_swapped_endpoints_of_a_fixed_membership_do_not_complete(endpoints: tuple[str, str]) -> None:

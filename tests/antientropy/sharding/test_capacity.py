@@ -43,9 +43,9 @@ async def test_command_is_rejected_only_if_its_rows_do_not_fit(cluster: ShardedC
         await cluster.kill(4)
         await asyncio.sleep(40)
     commands: dict[str, Callable[[], Awaitable[None]]] = {
-        "decommission": lambda: cluster[4].decommission(timeout_seconds=200),
-        "remove": lambda: cluster[3].remove(cluster.host_id(4)),
-        "factor": lambda: cluster[1].set_replication_factor(4),
+        "decommission": lambda: cluster[4].commands.decommission(timeout_seconds=200),
+        "remove": lambda: cluster[3].commands.remove(cluster.host_id(4)),
+        "factor": lambda: cluster[1].commands.set_replication_factor(4),
     }
     run = commands[command]
     owners, row_count = cluster[3].roster.owners, store.row_count
@@ -76,7 +76,9 @@ async def test_decommission_is_not_rejected(cluster: ShardedCluster, case: str) 
         "no reply": hang,
     }.get(case, handlers["MeasureStore"])
     with patch.dict(handlers, MeasureStore=handler):
-        await cluster[3 if case == "full node leaves" else 4].decommission(force=case == "force", timeout_seconds=200)
+        await cluster[3 if case == "full node leaves" else 4].commands.decommission(
+            force=case == "force", timeout_seconds=200
+        )
 
 
 def build_roster(holders: str, owners: str) -> Roster:

@@ -85,7 +85,7 @@ async def test_request_for_another_node_or_from_a_removed_one_changes_nothing(cl
     assert node.roster == before
 
     await handler.unary("ExchangeRoster", pb.ExchangeRosterRequest(**valid), "test")  # type: ignore[arg-type]
-    await node.remove("a", force=True)
+    await node.commands.remove("a", force=True)
     valid["roster"] = encode_roster(replace(ROSTER, removed={cluster.host_id(1): 2**62}))
     await handler.unary("ExchangeRoster", pb.ExchangeRosterRequest(**valid), "test")  # type: ignore[arg-type]
     assert node.failure is None
@@ -115,7 +115,7 @@ async def send_roster(cluster: ShardedCluster, roster: Roster) -> None:
 async def test_member_that_restarted_with_a_lower_generation_can_be_removed(cluster: ShardedCluster) -> None:
     await cluster.start(1)
     await send_roster(cluster, Roster(7, {"a": replace(MEMBER, generation=MEMBER.joined - 1)}, {}, 3))
-    await cluster[1].remove("a", force=True)
+    await cluster[1].commands.remove("a", force=True)
     assert "a" not in cluster[1].roster.members
 
 
@@ -125,4 +125,4 @@ async def test_removal_that_the_roster_cannot_remember_fails(cluster: ShardedClu
     removed = {f"h{number}": MEMBER.generation + 1 for number in range(REMOVED_MEMBERS_MAX)}
     await send_roster(cluster, replace(ROSTER, removed=removed))
     with pytest.raises(ClusterError, match="full"):
-        await cluster[1].remove("a", force=True)
+        await cluster[1].commands.remove("a", force=True)

@@ -225,7 +225,7 @@ async def test_row_from_before_a_purge_can_be_read_while_a_newcomer_fills(cluste
 async def test_blocked_handoff_names_its_cause_on_both_nodes(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
     await cluster.start(4)
-    with patch.object(cluster[4].repair_service, "copy", side_effect=StoreFullError("no space left")):
+    with patch.object(cluster[4].engine, "copy", side_effect=StoreFullError("no space left")):
         await cluster.wait_until(lambda: all("space" in node.status().blocker for node in cluster.nodes.values()))
         assert cluster.endpoint(4) in cluster[1].status().blocker
     await cluster.settle()
@@ -412,7 +412,7 @@ async def test_backups_from_before_the_cluster_grew_do_not_vouch_for_each_other(
         await cluster[1].get(key)
     await cluster.start(4, 5)
     await asyncio.sleep(30)
-    assert await cluster[1].recreate_lost_partitions() > 0
+    assert await cluster[1].commands.recreate_lost_partitions() > 0
     await cluster.settle()
     assert await cluster[1].get(key) == b"new"
     assert [await cluster[1].get(other) for other in KEYS if other != key] == [b"value"] * len(set(KEYS) - {key})
@@ -432,7 +432,7 @@ async def test_node_that_was_left_out_of_a_recreation_cannot_undo_later_writes(c
     cluster.stores |= backups
     await cluster.start(1, 2, 3)
     await asyncio.sleep(30)
-    assert await cluster[1].recreate_lost_partitions() > 0
+    assert await cluster[1].commands.recreate_lost_partitions() > 0
     await cluster.settle()
     await cluster[1].put(key, b"after the recreation")
     for number in (4, 5):
@@ -463,7 +463,7 @@ async def test_requests_keep_working_while_the_factor_changes(cluster: ShardedCl
     await cluster.grow_and_fill(5)
     for factor in (3, 5, 2, 3, 1):
         async with keep_writing(cluster):
-            await cluster[1].set_replication_factor(factor)
+            await cluster[1].commands.set_replication_factor(factor)
             await cluster.wait_until(lambda: not cluster[1].roster.is_changing_factor)
             await cluster.settle()
         await cluster.write(KEYS)
@@ -476,7 +476,7 @@ async def test_lower_factor_loses_no_write_that_the_remaining_replica_had_missed
     await cluster.grow_and_fill(3)
     with disable(cluster, "Write", 3):
         await cluster.write(KEYS, deleted=True)
-    await cluster[1].set_replication_factor(1)
+    await cluster[1].commands.set_replication_factor(1)
     await cluster.wait_until(lambda: not cluster[3].roster.is_changing_factor)
     assert cluster.stores[3].tombstone_count == cluster.stores[3].row_count > 0
 
@@ -487,14 +487,14 @@ async def test_factor_is_changed_only_when_that_can_finish(cluster: ShardedClust
     await cluster.grow_and_fill(3)
     for factor, word in ((0, "replication_factor"), (4, "add")):
         with pytest.raises(ClusterError, match=word):
-            await cluster[1].set_replication_factor(factor)
-    await cluster[1].set_replication_factor(2)
+            await cluster[1].commands.set_replication_factor(factor)
+    await cluster[1].commands.set_replication_factor(2)
     with pytest.raises(ClusterError, match="finished"):
-        await cluster[2].set_replication_factor(1)
+        await cluster[2].commands.set_replication_factor(1)
     await cluster.kill(3)
     with pytest.raises(ClusterError, match=cluster.endpoint(3)):
-        await cluster[1].set_replication_factor(1)
-    await cluster[1].set_replication_factor(3)
+        await cluster[1].commands.set_replication_factor(1)
+    await cluster[1].commands.set_replication_factor(3)
     await cluster.wait_until(lambda: not cluster[1].roster.is_changing_factor)
     await cluster[1].put(KEY, b"value")
 
@@ -503,7 +503,7 @@ async def test_factor_is_changed_only_when_that_can_finish(cluster: ShardedClust
 async def test_forced_decommission_keeps_a_majority_of_the_factor(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(2)
     with pytest.raises(ClusterError, match="setreplicationfactor"):
-        await cluster[2].decommission(force=True)
+        await cluster[2].commands.decommission(force=True)
 
 
 @pytest.mark.slow

@@ -92,10 +92,10 @@ async def test_node_finishes_its_writes_before_it_leaves(cluster: ShardedCluster
             await asyncio.sleep(0.01)
 
     with (
-        patch.object(node._commands, "_application", Application()),
+        patch.object(node.commands, "_application", Application()),
         patch.object(node._coordinator, "_read_versions", read_slowly),
     ):
-        await node.decommission()
+        await node.commands.decommission()
         await asyncio.gather(*writes)
     assert await cluster[1].get(KEYS[0]) == b"last"
 

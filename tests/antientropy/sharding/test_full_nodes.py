@@ -26,7 +26,7 @@ def fill_disk(
 
 async def start_decommission(cluster: ShardedCluster, number: int) -> None:
     with pytest.raises(ClusterError, match="timed out"):
-        await cluster[number].decommission(timeout_seconds=1)
+        await cluster[number].commands.decommission(timeout_seconds=1)
 
 
 @pytest.mark.slow
@@ -42,7 +42,7 @@ async def test_full_node_that_missed_writes_leaves_and_passes_on_its_rows(
     with fill_disk(cluster, 4):
         await cluster.write(KEYS + keys[10:])
         await asyncio.sleep(20)
-        await cluster[4].decommission(timeout_seconds=100)
+        await cluster[4].commands.decommission(timeout_seconds=100)
     assert not any(record.exc_info for record in caplog.records), "a retry has hidden an error"
     await cluster.kill(4)
     await cluster.settle()
@@ -58,9 +58,9 @@ async def test_deletes_that_a_leaving_node_missed_survive_a_cancelled_decommissi
         await cluster.write(KEYS, deleted=True)
         await asyncio.sleep(20)
         with pytest.raises(ClusterError, match="timed out"):
-            await cluster[4].decommission(timeout_seconds=40)
+            await cluster[4].commands.decommission(timeout_seconds=40)
         assert cluster[4].roster.members[cluster.host_id(4)].find_partitions(PartitionState.DRAINING)
-        await cluster[4].cancel_decommission()
+        await cluster[4].commands.cancel_decommission()
     await cluster.settle()
     for store in cluster.stores.values():
         assert all(row.deleted for row in store.scan())
@@ -74,10 +74,10 @@ async def test_node_that_is_too_full_to_leave_is_removed_as_advised(cluster: Sha
     await start_decommission(cluster, 4)
     with fill_disk(cluster, 4, (*ROW_METHODS, method)):
         with pytest.raises(ClusterError, match=f"{cluster.endpoint(4)} is full.*removenode {cluster.host_id(4)}"):
-            await cluster[4].decommission(timeout_seconds=30)
+            await cluster[4].commands.decommission(timeout_seconds=30)
         await cluster.kill(4)
     await asyncio.sleep(40)
-    await cluster[1].remove(cluster.host_id(4))
+    await cluster[1].commands.remove(cluster.host_id(4))
     await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners()
 
@@ -87,7 +87,7 @@ async def test_node_that_is_too_full_to_leave_is_removed_as_advised(cluster: Sha
 async def test_decommission_that_cannot_be_saved_names_the_way_out(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)
     with fill_disk(cluster, 4, ("write_metadata",)), pytest.raises(StoreFullError, match="removenode"):
-        await cluster[4].decommission()
+        await cluster[4].commands.decommission()
 
 
 @pytest.mark.slow
@@ -101,10 +101,10 @@ async def test_full_node_that_stays_is_named_until_it_has_room(
         fill_disk(cluster, 3, methods),
         pytest.raises(ClusterError, match=f"{cluster.endpoint(3)} is full.*make room") as caught,
     ):
-        await cluster[4].decommission(force=True, timeout_seconds=20)
+        await cluster[4].commands.decommission(force=True, timeout_seconds=20)
     assert f"--cancel on {cluster.endpoint(4)}" in str(caught.value)
     assert "removenode" not in str(caught.value)
-    await cluster[4].decommission(timeout_seconds=200)
+    await cluster[4].commands.decommission(timeout_seconds=200)
     await cluster.kill(4)
     await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners()
@@ -115,9 +115,9 @@ async def test_full_node_that_stays_is_named_until_it_has_room(
 async def test_higher_factor_that_blocks_on_a_full_node_is_reverted_as_advised(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)
     with fill_disk(cluster, 3):
-        await cluster[1].set_replication_factor(4)
+        await cluster[1].commands.set_replication_factor(4)
         await cluster.wait_until(lambda: "setreplicationfactor 3" in cluster[1].status().blocker)
-        await cluster[1].set_replication_factor(3)
+        await cluster[1].commands.set_replication_factor(3)
         await cluster.wait_until(lambda: not cluster[1].roster.is_changing_factor)
         await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners()
@@ -129,8 +129,8 @@ async def test_decommission_that_blocks_on_a_full_node_is_cancelled_as_advised(c
     await cluster.grow_and_fill(4)
     with fill_disk(cluster, 3):
         with pytest.raises(ClusterError, match="--cancel"):
-            await cluster[4].decommission(timeout_seconds=20)
-        await cluster[4].cancel_decommission()
+            await cluster[4].commands.decommission(timeout_seconds=20)
+        await cluster[4].commands.cancel_decommission()
         await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners()
 
@@ -143,7 +143,7 @@ async def test_decommission_names_the_full_node_that_it_cannot_count(cluster: Sh
         fill_disk(cluster, 3, ("write_metadata",)),
         pytest.raises(ClusterError, match=f"{cluster.endpoint(3)} is full"),
     ):
-        await cluster[4].decommission()
+        await cluster[4].commands.decommission()
 
 
 @pytest.mark.slow
@@ -154,7 +154,7 @@ async def test_full_node_is_named_without_a_gap_while_clients_write(cluster: Sha
         raise StoreFullError("no space left")
 
     await cluster.grow_and_fill(4)
-    with patch.object(cluster[3].repair_service, "copy", copy_slowly):
+    with patch.object(cluster[3].engine, "copy", copy_slowly):
         await start_decommission(cluster, 4)
         for second in range(180):
             await cluster.write(KEYS[:1])

@@ -309,7 +309,7 @@ def test_leave_that_gives_up_does_not_cancel_the_decommission_of_an_operator() -
         await shops[0].carts.write(CARTS)
         await wait_for_copies(cluster, shops, 3 * len(CARTS))
         shops[1].database.save = fail
-        decommission = asyncio.create_task((await shops[0].carts._guest.get_node(None)).decommission())
+        decommission = asyncio.create_task((await shops[0].carts._guest.get_node(None)).commands.decommission())
         await asyncio.sleep(5)
         with pytest.raises(LifecycleError, match="stays"):
             await shops[0].member.leave()
@@ -328,7 +328,7 @@ def test_decommission_finishes_if_a_leave_overtakes_its_last_step(monkeypatch: p
             await asyncio.sleep(0.2)
 
         monkeypatch.setattr(shop.carts._guest.requests, "stop_serving", start_leave)
-        await (await shop.carts._guest.get_node(None)).decommission(timeout_seconds=100)
+        await (await shop.carts._guest.get_node(None)).commands.decommission(timeout_seconds=100)
         assert len((await leaves[0]).informed_peers) == 3
 
 

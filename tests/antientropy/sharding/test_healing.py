@@ -278,7 +278,7 @@ def test_hash_tree_that_a_peer_has_asked_for_during_the_wait_is_built_again():
             await cluster.stop(shop.member)
         last.database.edit("cart1")
         await restart(cluster, last)
-        (replica,) = last.carts._guest._node.repair_service.node.store_replicas.values()
+        (replica,) = last.carts._guest._node.engine.node.store_replicas.values()
         replica.open()
         for shop in (first, second):
             await cluster.restart(shop.member, wait=False)
@@ -389,7 +389,7 @@ def test_validation_reads_the_tables(number):
     @in_cluster
     async def _(cluster):
         shops = await start_filled(cluster)
-        service = shops[0].carts._guest._node.repair_service
+        service = shops[0].carts._guest._node.engine
 
         async def validate():
             updates = [update async for update in service.repair("carts", RepairOptions(mode=RepairMode.PREVIEW))]

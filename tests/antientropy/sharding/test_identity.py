@@ -112,7 +112,7 @@ async def test_backup_can_be_tested_under_another_cluster_name(nodes: Machines) 
         (nodes.machine(10 + number).directory / "gossip" / "gossip.peers").unlink()
     await nodes.start(11, 12, 13, cluster_name="drill", seeds=(nodes.machine(11).endpoint,))
     await asyncio.sleep(10)
-    await nodes[11].recreate_lost_partitions()
+    await nodes[11].commands.recreate_lost_partitions()
     await assert_are_the_members(nodes, 11, 12, 13)
     await assert_are_the_members(nodes, 1, 2, 3)
 
@@ -220,7 +220,7 @@ async def test_former_member_returns_only_with_rejoin_and_without_rows(nodes: Ma
     await create_cluster(nodes, 4 if departure == "removed" else 3)
     await nodes.stop(3)
     if departure == "removed":
-        await nodes[1].remove(nodes.machine(3).host_id)
+        await nodes[1].commands.remove(nodes.machine(3).host_id)
     else:
         nodes.machine(4).clock.jump_wall(-100)  # Its generation is lower than that of its predecessor.
         await nodes.start(4, replace=nodes.machine(3).host_id)
@@ -244,7 +244,7 @@ async def test_former_member_returns_only_with_rejoin_and_without_rows(nodes: Ma
 @on_machines
 async def test_decommissioned_node_needs_rejoin_even_if_it_is_alone(nodes: Machines) -> None:
     await nodes.found(4)
-    await nodes[1].decommission()
+    await nodes[1].commands.decommission()
     await nodes.stop(1, 2, 3, 4)
     with pytest.raises(ClusterError, match="rejoin"):
         await nodes.start(1)
@@ -271,7 +271,7 @@ async def test_replacement_that_is_stopped_while_it_starts_replaces_nobody(nodes
 async def test_removed_node_that_starts_alone_stops_when_a_peer_returns(nodes: Machines) -> None:
     await create_cluster(nodes)
     await nodes.stop(3)
-    await nodes[1].remove(nodes.machine(3).host_id)
+    await nodes[1].commands.remove(nodes.machine(3).host_id)
     await nodes.stop(1, 2)
     await nodes.start(3)
     await nodes.start(1, 2)

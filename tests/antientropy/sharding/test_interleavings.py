@@ -58,21 +58,21 @@ def hold_final_repair(node: ShardedNode, key: bytes) -> Gate:
     def is_draining(*_: object) -> bool:
         return node.roster.members[node.gossiper.host_id].partitions[partition_of(key)] == PartitionState.DRAINING
 
-    return Gate(node.repair_service.node.watermarks[node.keyspace], "confirm", is_draining)
+    return Gate(node.engine.node.watermarks[node.keyspace], "confirm", is_draining)
 
 
 async def open_session(cluster: ShardedCluster, key: bytes) -> bool:
     """Request a session on node 2 for the partition of ``key``, in the name of node 1. Return True if it is opened."""
     request = make_compare_request(EMPTY_ROOT, SESSION, keyspace=cluster[2].keyspace, owner=cluster.endpoint(1))
     write_range(request, PARTITION_RANGES[partition_of(key)])
-    response = await cluster[2].repair_service.peer_service.unary("Compare", request, cluster.endpoint(1))
+    response = await cluster[2].engine.peer_service.unary("Compare", request, cluster.endpoint(1))
     assert isinstance(response, CompareResponse)
     return not response.HasField("rejection")
 
 
 async def begin_decommission(node: ShardedNode) -> None:
     with pytest.raises(ClusterError):
-        await node.decommission(timeout_seconds=0.5)
+        await node.commands.decommission(timeout_seconds=0.5)
 
 
 def intercept_last_exchanges(
@@ -98,7 +98,7 @@ def intercept_last_exchanges(
 async def test_partition_is_not_dropped_while_a_repair_session_is_open_on_it(cluster: ShardedCluster) -> None:
     key = await start_pair(cluster)
     with hold_final_repair(cluster[2], key) as gate:
-        decommission = asyncio.create_task(cluster[2].decommission())
+        decommission = asyncio.create_task(cluster[2].commands.decommission())
         await gate.wait_for_call()
         session = asyncio.create_task(open_session(cluster, key))
         await asyncio.sleep(0.1)
@@ -114,7 +114,7 @@ async def test_partition_is_not_dropped_while_a_repair_session_is_open_on_it(clu
 async def test_no_repair_session_opens_on_a_partition_whose_release_is_being_saved(cluster: ShardedCluster) -> None:
     key = await start_pair(cluster)
     with hold_roster(cluster[2], lambda entry: entry.partitions[partition_of(key)] == PartitionState.NONE) as gate:
-        decommission = asyncio.create_task(cluster[2].decommission())
+        decommission = asyncio.create_task(cluster[2].commands.decommission())
         await gate.wait_for_call()
         assert not await open_session(cluster, key)
     await decommission
@@ -125,7 +125,7 @@ async def test_no_repair_session_opens_on_a_partition_whose_release_is_being_sav
 async def test_partition_is_kept_if_its_owner_loses_its_store_just_after_the_repair(cluster: ShardedCluster) -> None:
     key = await start_pair(cluster)
     with hold_final_repair(cluster[2], key) as gate:
-        decommission = asyncio.create_task(cluster[2].decommission())
+        decommission = asyncio.create_task(cluster[2].commands.decommission())
         await gate.wait_for_call()
         await cluster.kill(1)
         del cluster.stores[1]
@@ -140,7 +140,7 @@ async def test_repair_does_not_count_if_the_store_turns_out_to_be_a_backup_meanw
     key = await start_pair(cluster)
     node = cluster[2]
     with hold_final_repair(node, key) as gate:
-        decommission = asyncio.create_task(node.decommission())
+        decommission = asyncio.create_task(node.commands.decommission())
         await gate.wait_for_call()
         entry = node.roster.members[cluster.host_id(2)]
         later_roster = encode_roster(node.roster.with_member(replace(entry, sequence=entry.sequence + 10)))
@@ -165,18 +165,18 @@ async def test_partition_is_not_served_if_its_only_source_is_removed_as_the_repa
     """The repair then succeeds, because the empty partition is its only replica."""
     key = await start_pair(cluster)
     node, has_repaired = cluster[1], asyncio.Event()
-    repair = node.repair_service.synchronize
+    repair = node.engine.synchronize
 
     async def remove_source_and_repair(*arguments: Any, **options: Any) -> AsyncIterator[RepairUpdate]:
         await cluster.kill(2)
         await asyncio.sleep(30)
-        await node.remove(cluster.host_id(2), force=True)
+        await node.commands.remove(cluster.host_id(2), force=True)
         async for update in repair(*arguments, **options):
             yield update
         has_repaired.set()
 
     await begin_decommission(cluster[2])
-    with patch.object(node.repair_service, "synchronize", remove_source_and_repair):
+    with patch.object(node.engine, "synchronize", remove_source_and_repair):
         await cluster.wait_until(has_repaired.is_set)
     with fails_with("incomplete"):
         await node.get(key)
@@ -212,7 +212,7 @@ async def test_partition_that_is_recreated_during_its_enrollment_inherits_no_wri
         await cluster.wait_until(
             lambda: node.roster.find_lost_partitions() and node.is_member_alive(cluster.host_id(2))
         )
-        await node.recreate_lost_partitions()
+        await node.commands.recreate_lost_partitions()
         await cluster.kill(2)
         may_continue.set()
     await asyncio.sleep(1)
@@ -241,11 +241,11 @@ async def test_cleanup_does_not_drop_a_write_to_a_partition_that_is_recreated_me
     node, partition = cluster[1], partition_of(key)
     await cluster.kill(2)
     await asyncio.sleep(30)
-    await node.remove(cluster.host_id(2), force=True)
+    await node.commands.remove(cluster.host_id(2), force=True)
     # The cleanup then starts with the partition of the key.
-    await node.recreate_lost_partitions(range(partition))
+    await node.commands.recreate_lost_partitions(range(partition))
     with Gate(node.store, "drop_range") as gate:
-        recreation = asyncio.create_task(node.recreate_lost_partitions(node.roster.find_lost_partitions()[:2]))
+        recreation = asyncio.create_task(node.commands.recreate_lost_partitions(node.roster.find_lost_partitions()[:2]))
         await gate.wait_for_call()
         gate.let_one_pass()
         await gate.wait_for_call()
@@ -275,7 +275,7 @@ async def test_store_never_accepts_a_write_that_its_saved_roster_forbids(cluster
             forbidden_states.append(state)
 
     with patch.object(store, "write_metadata", write_metadata_and_row):
-        await cluster[2].decommission()
+        await cluster[2].commands.decommission()
         await cluster.kill(2)
         await cluster.start(2, rejoin=True)
         await cluster.settle()
@@ -297,7 +297,7 @@ async def test_slow_scan_of_a_partition_that_is_dropped_meanwhile_is_repeated(cl
     with Gate(cluster.stores[2], "scan", lambda part: part.contains(token) and next(is_first, False)) as gate:
         scan = asyncio.create_task(scan_keys())
         await gate.wait_for_call()
-        await cluster[2].decommission()
+        await cluster[2].commands.decommission()
     assert sorted(await scan) == sorted(cluster.truth)
 
 
@@ -309,7 +309,7 @@ async def test_write_whose_coordinator_leaves_meanwhile_does_not_invite_a_repeti
     with Gate(cluster.stores[2], "write", lambda *_: next(is_first, False)) as gate:
         write = asyncio.create_task(cluster[2].put(key, b"late"))
         await gate.wait_for_call()
-        await cluster[2].decommission()
+        await cluster[2].commands.decommission()
         await cluster.wait_until(lambda: cluster.host_id(2) in cluster[1].roster.removed)
         await cluster[2]._exchange.exchange_with([cluster.host_id(1)])
         assert cluster.host_id(2) in cluster[2].roster.removed
@@ -346,12 +346,12 @@ async def test_decommission_cannot_be_cancelled_once_the_node_is_leaving_gossip(
     leave = node.gossiper.leave
 
     async def cancel_and_leave() -> object:
-        cancellations.append(asyncio.create_task(node.cancel_decommission()))
+        cancellations.append(asyncio.create_task(node.commands.cancel_decommission()))
         await asyncio.sleep(1)
         return await leave()
 
     with patch.object(node.gossiper, "leave", cancel_and_leave):
-        await node.decommission()
+        await node.commands.decommission()
     with pytest.raises(ClusterError):
         await cancellations[0]
 
@@ -364,16 +364,16 @@ async def test_no_partition_is_recreated_on_a_node_that_is_leaving_gossip(cluste
     node, recreations = cluster[2], []
     await cluster.kill(3)
     await asyncio.sleep(30)
-    await node.remove(cluster.host_id(3), force=True)
+    await node.commands.remove(cluster.host_id(3), force=True)
     leave = node.gossiper.leave
 
     async def recreate_and_leave() -> object:
-        recreations.append(asyncio.create_task(node.recreate_lost_partitions()))
+        recreations.append(asyncio.create_task(node.commands.recreate_lost_partitions()))
         await asyncio.sleep(1)
         return await leave()
 
     with patch.object(node.gossiper, "leave", recreate_and_leave):
-        await node.decommission()
+        await node.commands.decommission()
     await cluster.wait_until(lambda: cluster.host_id(2) not in cluster[1].roster.members, 30)
     with pytest.raises(ClusterError):
         await recreations[0]
@@ -391,10 +391,10 @@ async def test_node_does_not_leave_until_a_peer_has_saved_that_it_holds_nothing(
 
     await start_pair(cluster)
     with intercept_last_exchanges(cluster, replace_entry):
-        decommission = asyncio.create_task(cluster[2].decommission())
+        decommission = asyncio.create_task(cluster[2].commands.decommission())
         await cluster.wait_until(lambda: not cluster.stores[2].row_count)
         await asyncio.sleep(3)
-        assert cluster[2].leave_report is None
+        assert cluster[2].commands.leave_report is None
     await decommission
 
 
@@ -410,12 +410,12 @@ async def test_node_does_not_leave_if_a_cancellation_is_saved_during_its_last_ex
     with hold_roster(node, lambda entry: not entry.is_leaving) as gate:
         with intercept_last_exchanges(cluster, reject):
             await cluster.wait_until(lambda: not cluster.stores[2].row_count)
-            cancellation = asyncio.create_task(node.cancel_decommission())
+            cancellation = asyncio.create_task(node.commands.cancel_decommission())
             await gate.wait_for_call()
             cancellation.cancel()
         await asyncio.sleep(2)
     await asyncio.sleep(5)
-    assert node.leave_report is None
+    assert node.commands.leave_report is None
     await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners(1)
 
@@ -428,7 +428,7 @@ async def test_decommission_whose_caller_gives_up_still_checks_that_enough_nodes
     await start_pair(cluster)
     await cluster.kill(1)
     with hold_roster(cluster[2], lambda entry: entry.is_leaving) as gate:
-        decommission = asyncio.create_task(cluster[2].decommission())
+        decommission = asyncio.create_task(cluster[2].commands.decommission())
         await gate.wait_for_call()
         decommission.cancel()
     await asyncio.sleep(30)
@@ -442,7 +442,7 @@ async def test_stop_waits_for_a_roster_change_although_every_caller_has_given_up
     node = cluster[2]
     await begin_decommission(node)
     with hold_roster(node, lambda entry: not entry.is_leaving) as gate:
-        change = asyncio.create_task(node.cancel_decommission())
+        change = asyncio.create_task(node.commands.cancel_decommission())
         await gate.wait_for_call()
         change.cancel()
         with pytest.raises(TimeoutError):

@@ -264,7 +264,7 @@ async def test_minority_can_neither_replace_nor_remove_a_node_nor_accept_writes(
     nodes.cut_off([1, 4], [2, 3])
     await asyncio.sleep(60)
     with pytest.raises(ClusterError):
-        await nodes[1].remove(nodes.machine(2).host_id)
+        await nodes[1].commands.remove(nodes.machine(2).host_id)
     with pytest.raises(ClusterError, match="alive"):
         await nodes.start(4, replace=nodes.machine(2).host_id)
     with pytest.raises(RequestError):
@@ -283,7 +283,7 @@ async def test_removals_do_not_leave_a_majority_that_lacks_a_write(nodes: Machin
     await nodes.stop(4, 5)
     await asyncio.sleep(5)
     for number in (4, 5):
-        await nodes[1].remove(nodes.machine(number).host_id)
+        await nodes[1].commands.remove(nodes.machine(number).host_id)
     await nodes.stop(3)
     await assert_never_missed(nodes, 1, 2)
     await nodes.start(3)
@@ -303,11 +303,11 @@ async def test_writes_of_a_retired_node_are_copied_although_no_node_takes_its_pl
     for number in (1, 2):  # A request would notice that node 3 has missed the write.
         nodes[number].store.apply([row])
     if operation == "decommission":
-        await nodes[1].decommission(force=True, timeout_seconds=100)
+        await nodes[1].commands.decommission(force=True, timeout_seconds=100)
     await nodes.stop(1)
     await asyncio.sleep(5)
     if operation == "remove":
-        await nodes[2].remove(nodes.machine(1).host_id)
+        await nodes[2].commands.remove(nodes.machine(1).host_id)
     await asyncio.sleep(20)
     await nodes.stop(2)
     nodes.machine(2).erase("rows")
@@ -322,7 +322,7 @@ async def test_removed_node_that_kept_running_serves_no_old_rows_when_it_rejoins
     await put_on(nodes, 1, 2, 3)
     nodes.cut_off([3], [1, 2])
     await asyncio.sleep(30)
-    await nodes[1].remove(nodes.machine(3).host_id)
+    await nodes[1].commands.remove(nodes.machine(3).host_id)
     await nodes[1].delete(KEY)
     await nodes.crash(3)
     nodes.network.heal_all()
@@ -372,8 +372,8 @@ async def test_last_holder_of_a_write_is_removed_only_by_force(nodes: Machines) 
     await lose_track_of_node_1(nodes, "saved peers expired")
     await asyncio.sleep(5)
     with pytest.raises(ClusterError, match="force"):
-        await nodes[3].remove(nodes.machine(1).host_id)
-    await nodes[3].remove(nodes.machine(1).host_id, force=True)
+        await nodes[3].commands.remove(nodes.machine(1).host_id)
+    await nodes[3].commands.remove(nodes.machine(1).host_id, force=True)
     await nodes.settle()
     assert await nodes.get(2, KEY) is None
 
@@ -469,12 +469,12 @@ async def test_cluster_that_is_restored_as_a_whole_waits_for_an_operator(nodes: 
     await asyncio.sleep(30)
     assert await is_incomplete(nodes, 1)
     if is_third_lost:
-        await nodes[1].remove(nodes.machine(3).host_id, force=True)
+        await nodes[1].commands.remove(nodes.machine(3).host_id, force=True)
     else:
         await nodes.start(3)
     await asyncio.sleep(30)
     assert await is_incomplete(nodes, 1)
-    await nodes[1].recreate_lost_partitions()
+    await nodes[1].commands.recreate_lost_partitions()
     await assert_recovers(nodes, *nodes.running)
 
 

@@ -15,11 +15,11 @@ from antientropy.core.tokens import PARTITION_RANGES, PARTITIONS, TokenRange
 from antientropy.errors import StoreCorruptError
 from antientropy.repair.coordinator.session import RepairSession
 from antientropy.repair.rpc.transport import REPAIR_SERVICE
-from antientropy.sharding.admin import build_ring_overview
 from antientropy.sharding.core.placement import Candidate, assign_owners, partition_of
 from antientropy.sharding.core.roster import PartitionState
 from antientropy.sharding.core.versions import version_at
 from antientropy.sharding.errors import ClusterError
+from antientropy.sharding.page import build_ring_overview
 from antientropy.sharding.service import CLUSTER_SERVICE
 from gossiper import LifecycleError, PublishError
 from gossiper.limits import METADATA_BYTES_MAX
@@ -45,7 +45,7 @@ async def test_node_that_is_leaving_does_not_create_the_cluster(cluster: Sharded
     cluster.replication_factor = 2
     await cluster.start(1)
     with patch.object(cluster[1].gossiper, "leave", AsyncMock(side_effect=LifecycleError("not yet"))):
-        await cluster[1]._commands._set_leaving(is_leaving=True)
+        await cluster[1].commands._set_leaving(is_leaving=True)
         await cluster.start(2, 3)
         await cluster[2].wait_ready(timeout_seconds=30)
         assert not any(cluster[1]._ring.change_counts), "node 1 must never have held a partition"
@@ -127,7 +127,7 @@ async def test_growing_from_three_to_six_and_back_keeps_every_row(cluster: Shard
     await cluster.start(4, 5, 6)
     await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners()
-    await asyncio.gather(*(cluster[number].decommission(timeout_seconds=200) for number in (1, 2, 3)))
+    await asyncio.gather(*(cluster[number].commands.decommission(timeout_seconds=200) for number in (1, 2, 3)))
     for number in (1, 2, 3):
         assert (await cluster[number].wait_stopped(), cluster.stores[number].row_count) == (None, 0)
     await cluster.kill(1, 2, 3)
@@ -165,7 +165,7 @@ async def test_dead_member_keeps_its_partitions_until_it_is_removed(cluster: Sha
     shared_keys = [key for key in KEYS if cluster.endpoint(4) in cluster[1].replicas(key)]
     assert sum(cluster.stores[number].tombstone_count for number in (1, 2, 3)) == 2 * len(shared_keys) > 0
 
-    await cluster[1].remove(cluster.host_id(4))
+    await cluster[1].commands.remove(cluster.host_id(4))
     await cluster.settle()
     for _ in range(2):
         await cluster.repair_all()
@@ -183,7 +183,7 @@ async def test_removal_of_a_forgotten_member_reaches_the_members_that_were_down(
     await cluster.grow_and_fill(3, forget_seconds=30)
     await cluster.kill(2, 3)
     await cluster.wait_until(lambda: cluster[1].gossiper.member(cluster.endpoint(2)) is None)
-    await cluster[1].remove(cluster.host_id(2), force=True)
+    await cluster[1].commands.remove(cluster.host_id(2), force=True)
     await cluster.kill(1)
     await cluster.start(1, 3, 4)
     await cluster.settle()
@@ -262,7 +262,7 @@ async def restore_after_repairs(cluster: ShardedCluster, count: int) -> None:
     await cluster.write(KEYS, deleted=True)
     for _ in range(count):
         await asyncio.sleep(10)
-        async for _ in cluster[1].repair_service.repair("default"):
+        async for _ in cluster[1].engine.repair("default"):
             pass
     await cluster.kill(3)
     await asyncio.sleep(11)
@@ -284,10 +284,10 @@ async def test_stale_backup_does_not_count_as_a_copy(cluster: ShardedCluster) ->
     await cluster.wait_until(lambda: not cluster[3]._ring.member.sources)
     await cluster.kill(1, 2)
     await asyncio.sleep(60)
-    await cluster[3].remove(cluster.host_id(1), force=True)
+    await cluster[3].commands.remove(cluster.host_id(1), force=True)
     with pytest.raises(ClusterError, match="complete"):
-        await cluster[3].remove(cluster.host_id(2))
-    await cluster[3].remove(cluster.host_id(2), force=True)
+        await cluster[3].commands.remove(cluster.host_id(2))
+    await cluster[3].commands.remove(cluster.host_id(2), force=True)
     await asyncio.sleep(30)
     with fails_with("incomplete"):
         await cluster.read_locally(3, KEYS[0])
@@ -320,7 +320,9 @@ async def test_backup_from_before_a_purge_neither_serves_nor_spreads_deleted_row
 @in_cluster
 async def test_decommission_keeps_enough_nodes(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)
-    results = await asyncio.gather(cluster[1].decommission(), cluster[2].decommission(), return_exceptions=True)
+    results = await asyncio.gather(
+        cluster[1].commands.decommission(), cluster[2].commands.decommission(), return_exceptions=True
+    )
     assert any(isinstance(result, ClusterError) and "remain" in str(result) for result in results)
     await cluster.kill(*(number for number, result in zip((1, 2), results, strict=True) if result is None))
     await cluster.settle()
@@ -331,14 +333,14 @@ async def test_decommission_keeps_enough_nodes(cluster: ShardedCluster) -> None:
 @in_cluster
 async def test_decommission_can_be_cancelled_and_resumes_after_a_crash(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)
-    decommission = asyncio.create_task(cluster[4].decommission())
+    decommission = asyncio.create_task(cluster[4].commands.decommission())
     await asyncio.sleep(1)
-    await cluster[4].cancel_decommission()
+    await cluster[4].commands.cancel_decommission()
     with pytest.raises(ClusterError, match="cancelled"):
         await decommission
     await cluster.settle()
     with pytest.raises(ClusterError, match="timed"):
-        await cluster[4].decommission(timeout_seconds=1)
+        await cluster[4].commands.decommission(timeout_seconds=1)
     await cluster.kill(4)
     await asyncio.sleep(5)
     await cluster.start(4)
@@ -357,20 +359,20 @@ async def test_lost_partitions_stay_unavailable_until_an_operator_recreates_them
     cluster.replication_factor = 1
     await cluster.grow_and_fill(3)
     with pytest.raises(ClusterError, match="alive"):
-        await cluster[1].remove(cluster.host_id(3))
+        await cluster[1].commands.remove(cluster.host_id(3))
     lost_key = next(key for key in KEYS if cluster[1].replicas(key) == (cluster.endpoint(3),))
     await cluster.kill(3)
     await asyncio.sleep(30)
     with pytest.raises(ClusterError, match="complete"):
-        await cluster[1].remove(cluster.host_id(3))
+        await cluster[1].commands.remove(cluster.host_id(3))
     with pytest.raises(ClusterError, match="reply"):
-        await cluster[1].recreate_lost_partitions()
-    await cluster[1].remove(cluster.host_id(3), force=True)
+        await cluster[1].commands.recreate_lost_partitions()
+    await cluster[1].commands.remove(cluster.host_id(3), force=True)
     with pytest.raises(ClusterError, match="lost"):
         await cluster[2].wait_ready(timeout_seconds=20)
     with fails_with("incomplete"):
         await cluster[1].get(lost_key)
-    assert await cluster[1].recreate_lost_partitions() > 0
+    assert await cluster[1].commands.recreate_lost_partitions() > 0
     await cluster.settle()
     await cluster.write(KEYS)
     cluster.assert_rows_are_on_exactly_their_owners(1)
@@ -394,7 +396,7 @@ async def test_partition_that_accepted_a_write_during_its_repair_is_not_dropped(
         await finish(*arguments)
 
     with patch.object(node._handoff, "_finish", reopen_and_finish):
-        await node.decommission(timeout_seconds=200)
+        await node.commands.decommission(timeout_seconds=200)
     await cluster.kill(4)
     await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners()
@@ -409,7 +411,7 @@ async def lose_the_only_source(cluster: ShardedCluster) -> None:
     cluster.stores[1].apply(cluster.truth.values())
     await cluster.kill(2)
     del cluster.stores[2]
-    cluster[1].repair_service.throttle.set_limit(400_000)
+    cluster[1].engine.throttle.set_limit(400_000)
     await cluster.start(2)
     await cluster.wait_until(lambda: cluster.stores[2].row_count)
     await cluster.kill(1)
@@ -429,7 +431,7 @@ async def test_partly_filled_replicas_do_not_complete_each_other(cluster: Sharde
         await cluster[3].get(missing_key)
     assert "lost" in cluster[2].status().blocker
     remaining = {row.key for store in cluster.stores.values() for row in store.scan()}
-    assert await cluster[3].recreate_lost_partitions() > 0
+    assert await cluster[3].commands.recreate_lost_partitions() > 0
     await cluster.settle()
     cluster.truth = {key: cluster.truth[key] for key in remaining}
     cluster.assert_rows_are_on_exactly_their_owners(2)
@@ -490,9 +492,9 @@ async def split_evenly(cluster: ShardedCluster) -> None:
 async def test_half_of_a_cluster_does_not_change_its_members(cluster: ShardedCluster) -> None:
     await split_evenly(cluster)
     with pytest.raises(ClusterError, match="partition"):
-        await cluster[1].remove(cluster.host_id(3))
+        await cluster[1].commands.remove(cluster.host_id(3))
     with pytest.raises(ClusterError, match="remain"):
-        await cluster[1].decommission(timeout_seconds=10)
+        await cluster[1].commands.decommission(timeout_seconds=10)
     with pytest.raises(ClusterError, match="reaches"):
         await cluster[1].cleanup()
 
@@ -515,7 +517,7 @@ async def test_cleanup_waits_for_a_live_node_that_is_not_in_the_roster_yet(clust
 async def test_split_after_forced_removals_on_both_sides_is_reported(cluster: ShardedCluster) -> None:
     await split_evenly(cluster)
     for number, removed in ((1, 3), (1, 4), (3, 1), (3, 2)):
-        await cluster[number].remove(cluster.host_id(removed), force=True)
+        await cluster[number].commands.remove(cluster.host_id(removed), force=True)
     await asyncio.sleep(10)
     cluster.network.heal_all()
     await cluster.wait_until(
@@ -609,7 +611,7 @@ async def test_each_node_counts_the_rows_that_it_sends_and_receives_in_a_repair(
     await cluster.grow_and_fill(3)
     cluster.stores[holder].apply([Row(b"only" + key, version_at(cluster.now()), b"value") for key in KEYS])
     await asyncio.sleep(1)
-    async for update in cluster[1].repair_service.repair(cluster[1].keyspace):
+    async for update in cluster[1].engine.repair(cluster[1].keyspace):
         rows_moved = update.statistics.rows_moved
     assert rows_moved == 2 * len(KEYS)
     counts = {number: node.status().rows_streamed for number, node in cluster.nodes.items()}
@@ -634,7 +636,7 @@ async def test_removed_member_is_forgotten_among_those_that_lagged(cluster: Shar
     await cluster.kill(4)
     await asyncio.sleep(40)
     assert host_id in exchange.lagged_at
-    await cluster[1].remove(host_id)
+    await cluster[1].commands.remove(host_id)
     await cluster.wait_until(lambda: host_id not in exchange.lagged_at)
 
 
@@ -657,7 +659,7 @@ async def test_member_needs_a_repair_until_all_of_its_partitions_have_had_one(cl
         return [member["endpoint"] for member in overview["members"] if member["needs_repair"]]
 
     async def repair(*ranges: TokenRange) -> None:
-        service = cluster[1].repair_service
+        service = cluster[1].engine
         updates = [update async for update in service.repair(*service.keyspaces, RepairOptions(token_ranges=ranges))]
         assert updates[-1].state is RepairState.COMPLETED
 
@@ -674,7 +676,7 @@ async def test_member_needs_a_repair_until_all_of_its_partitions_have_had_one(cl
     await cluster.start(1)
     assert await list_marks(1) == [cluster.endpoint(1)]
     await repair()
-    await cluster[4].decommission()
+    await cluster[4].commands.decommission()
     assert await list_marks(2) == []
     await cluster.kill(1)
     assert await list_marks(2) == []

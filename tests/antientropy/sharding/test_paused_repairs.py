@@ -17,7 +17,7 @@ async def test_node_that_missed_the_pause_catches_up_only_after_the_resume(clust
     cluster.schedule = SchedulerSettings(period_seconds=60)
     await cluster.grow_and_fill(3)
     await cluster.kill(1)
-    await cluster[2].repair_service.pause.set_paused(is_paused=True)
+    await cluster[2].engine.pause.set_paused(is_paused=True)
     await asyncio.sleep(20)
     await cluster.write(KEYS, deleted=True)
     await cluster.kill(2, 3)
@@ -25,7 +25,7 @@ async def test_node_that_missed_the_pause_catches_up_only_after_the_resume(clust
     await cluster[1].wait_ready(timeout_seconds=60)
     await asyncio.sleep(150)
     assert cluster.stores[1].tombstone_count == 0
-    await cluster[3].repair_service.pause.set_paused(is_paused=False)
+    await cluster[3].engine.pause.set_paused(is_paused=False)
     await cluster.wait_until(lambda: all(row.deleted for row in cluster.stores[1].scan()))
 
 
@@ -33,10 +33,10 @@ async def test_node_that_missed_the_pause_catches_up_only_after_the_resume(clust
 async def test_nodes_join_and_leave_during_a_pause(cluster: ShardedCluster) -> None:
     cluster.schedule = SchedulerSettings()
     await cluster.grow_and_fill(3)
-    await cluster[1].repair_service.pause.set_paused(is_paused=True)
+    await cluster[1].engine.pause.set_paused(is_paused=True)
     await cluster.start(4)
     await cluster[4].wait_ready(timeout_seconds=100)
-    await cluster[1].decommission(timeout_seconds=200)
+    await cluster[1].commands.decommission(timeout_seconds=200)
     await cluster.kill(1)
     await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners()

@@ -66,7 +66,7 @@ async def test_stale_node_is_refilled_as_advised_and_never_by_force(nodes: Machi
     restore()
     await nodes.start(3)
     await nodes.wait_until(lambda: "store moved aside" in nodes[3].status().blocker)
-    async for _ in nodes[1].repair_service.repair(nodes[1].keyspace, RepairOptions(force=True)):
+    async for _ in nodes[1].engine.repair(nodes[1].keyspace, RepairOptions(force=True)):
         pass
     await nodes.stop(3)
     nodes.machine(3).erase("rows")
@@ -78,7 +78,7 @@ async def test_stale_node_is_refilled_as_advised_and_never_by_force(nodes: Machi
 @on_machines
 async def test_recreate_merges_copies_of_different_ages(nodes: Machines, count: int, stale: tuple[int, ...]) -> None:
     await restart_as_backups(nodes, await back_up_and_purge(nodes, count, *stale))
-    await nodes[1].recreate_lost_partitions()
+    await nodes[1].commands.recreate_lost_partitions()
     await assert_rows(nodes, KEPT)
 
 
@@ -98,8 +98,8 @@ async def test_recreate_continues_after_a_failure_and_keeps_new_rows_of_a_stale_
         patch.object(nodes[3].store, "drop_range", side_effect=StoreFullError("full")),
         pytest.raises(ClusterError, match="again"),
     ):
-        await nodes[1].recreate_lost_partitions()
-    await nodes[1].recreate_lost_partitions()
+        await nodes[1].commands.recreate_lost_partitions()
+    await nodes[1].commands.recreate_lost_partitions()
     await assert_rows(nodes, KEPT | new_rows)
 
 
@@ -120,7 +120,7 @@ async def test_recreate_keeps_the_rows_if_only_stale_copies_have_them(nodes: Mac
     await repair_twice(nodes)
     assert not nodes[1].store.row_count
     await restart_as_backups(nodes, restores)
-    await nodes[1].recreate_lost_partitions()
+    await nodes[1].commands.recreate_lost_partitions()
     await assert_rows(nodes, ROWS)
 
 
@@ -129,11 +129,11 @@ async def test_only_full_copy_is_protected_until_the_emptied_ones_have_refilled(
     await restart_as_backups(nodes, await back_up_and_purge(nodes, 3, 1, 2))
     host_id = nodes[3].gossiper.host_id
     with patch.object(Handoff, "_find_pending", return_value=[]):
-        await nodes[1].recreate_lost_partitions()
+        await nodes[1].commands.recreate_lost_partitions()
         await nodes.stop(3)
     await asyncio.sleep(30)
     with pytest.raises(ClusterError, match="force"):
-        await nodes[1].remove(host_id)
+        await nodes[1].commands.remove(host_id)
     await nodes.start(3)
     await assert_rows(nodes, KEPT)
 
@@ -155,5 +155,5 @@ async def test_recreate_merges_copies_from_before_a_delete_before_its_purge_and_
         await nodes.start(1)
         await asyncio.sleep(10)
         await restart_as_backups(nodes, restores)
-    await nodes[1].recreate_lost_partitions()
+    await nodes[1].commands.recreate_lost_partitions()
     await assert_rows(nodes, KEPT)

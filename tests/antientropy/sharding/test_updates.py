@@ -31,7 +31,7 @@ class Shop:
         return self.carts._guest._visitor or self.carts._guest._node
 
     async def repair(self):
-        async for _ in self.node.repair_service.repair("carts"):
+        async for _ in self.node.engine.repair("carts"):
             pass
 
 

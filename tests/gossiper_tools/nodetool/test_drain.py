@@ -53,7 +53,7 @@ async def test_refuses_while_quorums_follow_a_lower_factor(
 ) -> None:
     a, *_ = await nodes.start_cluster(*"abc", replication_factor=old)
     monkeypatch.setattr(handoff, "can_adopt_factor", Mock(return_value=False))
-    await a.sharded.set_replication_factor(new)
+    await a.sharded.commands.set_replication_factor(new)
     await wait_until(lambda: all(len(view.complete) == 3 for view in a.sharded.roster.views))
     await assert_refuses(nodes, a, "copies")
 
@@ -63,7 +63,7 @@ async def test_copy_that_is_about_to_leave_does_not_count(
 ) -> None:
     a, _, c = await nodes.start_cluster(*"abc")
     monkeypatch.setattr(handoff, "follow_placement", never_drain)
-    leaving = asyncio.create_task(c.sharded.decommission(force=True))
+    leaving = asyncio.create_task(c.sharded.commands.decommission(force=True))
     try:
         await wait_until(lambda: len(a.sharded.roster.staying_members) == 2)
         await assert_refuses(nodes, a, "copies")

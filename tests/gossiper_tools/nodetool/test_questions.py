@@ -16,7 +16,7 @@ from replicated_dicts import Store
 
 from antientropy import RepairMode, RepairOptions, Row, limits
 from antientropy.repair.history import fetch_peer_histories
-from antientropy.sharding.admin import build_repair_overview
+from antientropy.sharding.page import build_repair_overview
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.kvstore import KvStoreNode
 from gossiper_tools.kvstore.devcluster.children import reserve_port
@@ -85,7 +85,7 @@ async def test_wait_alive_waits_for_a_node_that_gossips_but_has_not_opened_its_s
 
 async def test_page_has_the_schedule_of_a_node_that_has_just_received_its_ranges(nodes: InProcessNodes) -> None:
     for node in await nodes.start_cluster("a", "b", "c"):
-        service, callers = node.sharded.repair_service, list[object]()
+        service, callers = node.sharded.engine, list[object]()
 
         def record(*_: object, callers: list[object] = callers, **__: object) -> object:
             callers.append(asyncio.current_task())
@@ -153,7 +153,7 @@ async def test_progress_follows_the_rows_and_a_second_repair_says_why_it_waits(n
     a, b, _ = await nodes.start_cluster("a", "b", "c", replication_factor=2, repair_period_seconds=0)
     keys, pair = (b"key%d" % number for number in range(600)), {a.gossiper.endpoint, b.gossiper.endpoint}
     a.store.apply([Row(key, 1, bytes(5_000)) for key in keys if set(a.sharded.replicas(key)) == pair], from_repair=True)
-    service = a.sharded.repair_service
+    service = a.sharded.engine
     service.throttle.set_limit(50_000)
     first = service.repair("kv")
     while not (update := await anext(first)).rows_to_move:
@@ -220,7 +220,7 @@ async def test_repair_waits_for_another_until_its_own_timeout(
     key = next(key for key in keys if pair <= set(a.sharded.replicas(key)))
     a.store.apply([Row(key, 1, bytes(500_000))], from_repair=True)
     monkeypatch.setattr(limits, "LEASE_WAIT_SECONDS", 0.0)  # A caller inside the library would give up immediately.
-    service = a.sharded.repair_service
+    service = a.sharded.engine
     service.throttle.set_limit(16_384)
     async with aclosing(service.repair("kv")) as first:
         while not (await anext(first)).rows_to_move:

@@ -11,7 +11,7 @@ from antientropy import RepairOptions, RepairScheduler, RepairService, Scheduler
 from gossiper import AsyncGossiper, DeliveryError
 from tests.simulation.ring.application import Application
 from tests.simulation.ring.records import STEPS, Node
-from tests.simulation.ring.repairs import ObservedService, Repairs
+from tests.simulation.ring.repairs import Repairs, observe_repairs
 from tests.simulation.ring.steps import Steps, Strike
 from tests.simulation.ring.world import World, get_time
 
@@ -34,8 +34,8 @@ class Nodes:
 
         def attach(member: AsyncGossiper) -> None:
             store = self._application.build_store(node)
-            services.append(service := ObservedService({"kv": store}, placement=list_owners, gossiper=member))
-            service.observe = partial(self._repairs.observe, node)
+            services.append(service := RepairService({"kv": store}, placement=list_owners, gossiper=member))
+            observe_repairs(service, partial(self._repairs.observe, node))
 
         def list_owners(partition: int) -> list[str]:
             return world.list_owners(node.views[-1][1], partition)

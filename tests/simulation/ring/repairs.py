@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final
 
 from antientropy import RepairError, RepairMode, RepairOptions, RepairService, RepairState, RepairUpdate, TokenRange
-from antientropy.repair.models import SelectedRange
 from antientropy.repair.running import finish_repair
 from tests.simulation.ring.oracle import Oracle
 from tests.simulation.ring.records import Node, Repair
@@ -22,21 +21,14 @@ _CONCURRENT_REPAIRS_MAX: Final = 3
 _Updates = AsyncGenerator[RepairUpdate, None]
 
 
-class ObservedService(RepairService):
-    """Passes the updates of each repair through ``observe``, because a scheduler shows them to no caller."""
+def observe_repairs(service: RepairService, observe: Callable[[RepairOptions, _Updates], _Updates]) -> None:
+    """Pass the updates of each repair through ``observe``, because a scheduler shows them to no caller."""
+    synchronize = service._engine.synchronize
 
-    observe: Callable[[RepairOptions, _Updates], _Updates]
+    def synchronize_and_observe(keyspace, ranges, options=None, **settings):
+        return observe(options or RepairOptions(), synchronize(keyspace, ranges, options, **settings))
 
-    def synchronize(
-        self,
-        keyspace: str,
-        ranges: Sequence[SelectedRange],
-        options: RepairOptions | None = None,
-        *,
-        wait_seconds: float | None = None,
-    ) -> _Updates:
-        updates = super().synchronize(keyspace, ranges, options, wait_seconds=wait_seconds)
-        return self.observe(options or RepairOptions(), updates)
+    service._engine.synchronize = synchronize_and_observe
 
 
 class Repairs:
@@ -119,6 +111,6 @@ class Repairs:
         self._world.record("cancel", repair.initiator.endpoint)
         if repair.id and (process := repair.initiator.process) and self._world.random.random() < 0.5:
             with suppress(RepairError):
-                await process[1].cancel(repair.id)
+                await process[1]._engine.cancel(repair.id)
         elif task := self._running.get(repair):
             task.cancel()  # This closes the generator.

@@ -19,16 +19,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from antientropy.errors import PlacementError, RepairError
+from antientropy.placement.nodes import GossipNodes
+from antientropy.repair.local import LocalNode
 from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate
-from antientropy.service.nodes import GossipNodes
 from gossiper import AsyncGossiper, Gossiper
 from peerkit.logs import get_logger
-
-if TYPE_CHECKING:
-    from antientropy.service.api import RepairService
 
 logger = get_logger(__name__)
 
@@ -46,6 +44,17 @@ _RETRYING_SECONDS_MAX: Final = 30.0
 _OWN_ROWS: Final = RepairOptions(primary_only=True)
 
 
+class Engine(Protocol):
+    """The part of :class:`.RepairEngine` that a departure uses. That class documents it."""
+
+    node: LocalNode
+
+    @property
+    def keyspaces(self) -> tuple[str, ...]: ...  # noqa: D102
+    def check_started(self) -> None: ...  # noqa: D102
+    async def run(self, keyspace: str, options: RepairOptions | None = None) -> RepairUpdate: ...  # noqa: D102
+
+
 class _HandoffError(RepairError):
     """The node must stay."""
 
@@ -53,8 +62,8 @@ class _HandoffError(RepairError):
 class FixedDeparture:
     """The last repair of a replica that has a gossiper and a ``FixedMembership``."""
 
-    def __init__(self, service: RepairService, gossiper: AsyncGossiper | Gossiper) -> None:
-        self._service, self._gossiper = service, gossiper
+    def __init__(self, engine: Engine, gossiper: AsyncGossiper | Gossiper) -> None:
+        self._engine, self._gossiper = engine, gossiper
 
     async def hand_off(self) -> str:
         """Repair each keyspace, however long that takes. This never keeps the node from leaving."""
@@ -62,7 +71,7 @@ class FixedDeparture:
         # A write that follows the scan would be lost, so the member must stop serving first.
         self._gossiper.environment.set_obstacle("leaving")
         try:
-            for keyspace in self._service.keyspaces:
+            for keyspace in self._engine.keyspaces:
                 if reason := await self._repair(keyspace):
                     problems.append(f"other replicas may lack its rows of keyspace {keyspace}: {reason}")
                     logger.warning("this node is leaving, but %s", problems[-1])
@@ -79,14 +88,14 @@ class FixedDeparture:
 
     async def _repair(self, keyspace: str) -> str:
         """Return the reason why a running replica may lack rows, or an empty string."""
-        membership, nodes, problem = self._service.membership, GossipNodes(self._gossiper), ""
+        membership, nodes, problem = self._engine.node.membership, GossipNodes(self._gossiper), ""
         others = set(membership.ranges(keyspace)[0].replicas) - {membership.local_endpoint}
         peers = {peer for peer in others if not nodes.is_down(peer)}  # A silent one would cost several timeouts.
         if others and not peers:
             logger.warning("this node is leaving, but no other replica of keyspace %s runs to take its rows", keyspace)
         while peers:
             try:
-                result = await self._service.run(keyspace, RepairOptions(peers=tuple(sorted(peers))))
+                result = await self._engine.run(keyspace, RepairOptions(peers=tuple(sorted(peers))))
             except RepairError as error:
                 return str(error)
             if result.state is RepairState.COMPLETED:
@@ -102,14 +111,14 @@ class FixedDeparture:
 class Departure:
     """The handoffs of one start of a service that has a gossiper and a placement. Use it from the event loop."""
 
-    def __init__(self, service: RepairService) -> None:
-        self._service, self._node = service, service.node
+    def __init__(self, engine: Engine) -> None:
+        self._engine, self._node = engine, engine.node
         self._lock = asyncio.Lock()
         self._return_task: asyncio.Task[None] | None = None
         self._has_left_placement = False
 
     async def hand_off(self) -> str:
-        """Apply the rules, and return the reason if the node must stay."""
+        """Move this node's rows to their new owners, and return the reason if the node must stay."""
         async with self._lock:
             await self.stop()
             self._node.keeps_stray_rows, has_succeeded = True, False
@@ -126,7 +135,7 @@ class Departure:
         return ""
 
     async def stop(self) -> None:
-        """Cancel the repairs of rule 6."""
+        """Cancel the repairs that fetch the rows again after a failed leave."""
         task, self._return_task = self._return_task, None
         if task is not None:
             task.cancel()
@@ -147,7 +156,7 @@ class Departure:
     async def _move_rows(self) -> None:
         clock, problems = asyncio.get_running_loop().time, []
         settled_at = clock() + _SETTLE_SECONDS
-        for keyspace in self._service.keyspaces:
+        for keyspace in self._engine.keyspaces:
             try:
                 await self._repair(keyspace, _OWN_ROWS)
             except _HandoffError as error:  # A forced leave must still move the rows of the other keyspaces.
@@ -155,23 +164,23 @@ class Departure:
         if problems:
             raise _HandoffError("; ".join(problems))
         self._node.keeps_stray_rows = False
-        for keyspace in self._service.keyspaces:
+        for keyspace in self._engine.keyspaces:
             await self._repair_ring(keyspace)
         await asyncio.sleep(settled_at - clock())
-        for keyspace in self._service.keyspaces:
+        for keyspace in self._engine.keyspaces:
             await self._empty(keyspace)
         if self._is_owner():
             raise _HandoffError("the placement names this node as an owner again")
 
     async def _repair_ring(self, keyspace: str) -> None:
-        """Apply rule 3."""
-        if (result := await self._service.run(keyspace)).state is RepairState.CANCELLED:
+        """Let the other nodes exchange partitions too (rule 3). A failure only logs a warning."""
+        if (result := await self._engine.run(keyspace)).state is RepairState.CANCELLED:
             raise _HandoffError(result.message)
         if result.state is not RepairState.COMPLETED:
             logger.warning("the ring needs a repair after this node has left: %s", result.message)
 
     async def _empty(self, keyspace: str) -> None:
-        """Apply rule 4."""
+        """Repair until no further row is dropped, which catches late writes (rule 4)."""
         for attempt in range(_ATTEMPTS_MAX):
             if not (await self._repair(keyspace, _OWN_ROWS)).rows_dropped:
                 return
@@ -187,31 +196,31 @@ class Departure:
         deadline = clock() + _RETRYING_SECONDS_MAX
         for attempt in range(_ATTEMPTS_MAX):
             await asyncio.sleep(_RETRY_SECONDS if attempt else 0)
-            if (result := await self._service.run(keyspace, options)).state is RepairState.COMPLETED:
+            if (result := await self._engine.run(keyspace, options)).state is RepairState.COMPLETED:
                 return result
             if result.state is RepairState.CANCELLED or clock() > deadline:
                 break
         raise _HandoffError(f"the rows of keyspace {keyspace} cannot be handed off ({result.message})")
 
     async def _return_to_ring(self) -> None:
-        """Apply rule 6 if the placement names the node again."""
+        """Fetch the rows that this node lacks, if the placement names it again (rule 6)."""
         await asyncio.sleep(_RETRY_SECONDS)  # The member announces its return only after the handoff has failed.
         with suppress(RepairError):  # The service is stopping, or the placement fails for the application too.
             if not await self._wait_until(self._is_owner):
                 return
-            for keyspace in self._service.keyspaces:
+            for keyspace in self._engine.keyspaces:
                 try:
                     await self._repair(keyspace, RepairOptions())
                 except _HandoffError as error:
                     logger.warning("this node has returned to the ring, and needs a repair: %s", error)
 
     def _is_owner(self) -> bool:
-        return any(map(self._node.membership.ranges, self._service.keyspaces))
+        return any(map(self._node.membership.ranges, self._engine.keyspaces))
 
     async def _wait_until(self, condition: Callable[[], bool]) -> bool:
         """Return whether the placement meets ``condition`` in time."""
         for _ in range(round(_PLACEMENT_WAIT_SECONDS / _PLACEMENT_POLL_SECONDS)):
-            self._service.check_started()
+            self._engine.check_started()
             if condition():
                 return True
             await asyncio.sleep(_PLACEMENT_POLL_SECONDS)
