@@ -76,7 +76,7 @@ def admit(
     environment = gossiper.environment
     environment.guests.append(guest)
     environment.claims.extend(filter(None, [claim]))
-    environment.handoffs.extend(filter(None, [hand_off]))
+    environment.leave_steps.extend(filter(None, [hand_off]))
 
 
 def create_transport(gossiper: AsyncGossiper | Gossiper) -> PeerTransport:

@@ -83,7 +83,7 @@ class FixedDeparture:
             return "; ".join(problems)
 
         if problems:  # The handovers run next. Their failure is reported, but does not prevent the leave.
-            self._gossiper.environment.handovers.append(report_problems)
+            self._gossiper.environment.drain_steps.append(report_problems)
         return ""
 
     async def _repair(self, keyspace: str) -> str:

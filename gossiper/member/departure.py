@@ -32,13 +32,13 @@ _HANDOVER_SECONDS_MAX: Final = 25.0
 async def hand_off(instance: Instance, timeout_seconds: float, *, force: bool) -> str:
     """Run step 1, and return the problems that ``force`` has overridden, or raise ``LifecycleError``."""
     runner = instance.runner
-    if not (instance.handoffs and runner.is_gossiping and runner.engine.generation):
+    if not (instance.leave_steps and runner.is_gossiping and runner.engine.generation):
         return ""  # Step 3 reports why a member that is in no cluster cannot leave.
     if was_normal := runner.engine.local.status == Status.NORMAL:
         runner.execute(StatusChangeRequested(Status.LEAVING))
     try:
         await _wait_for_peers(runner, timeout_seconds)  # They would otherwise go on writing to this member.
-        return await _run_handoffs(instance, force=force)
+        return await _run_leave_steps(instance, force=force)
     except BaseException:
         if was_normal:
             with suppress(GossipError):  # The member has stopped.
@@ -46,10 +46,10 @@ async def hand_off(instance: Instance, timeout_seconds: float, *, force: bool) -
         raise
 
 
-async def _run_handoffs(instance: Instance, *, force: bool) -> str:
+async def _run_leave_steps(instance: Instance, *, force: bool) -> str:
     problems = []
-    for handoff in instance.handoffs:
-        problem = await run_on_loop(instance.calls.get_handler_loop(), handoff())
+    for step in instance.leave_steps:
+        problem = await run_on_loop(instance.calls.get_handler_loop(), step())
         if problem and instance.runner.engine.local.status == Status.BOOT:
             problem += "; a member with the status BOOT cannot announce LEAVING"
         if problem and not force:
@@ -63,13 +63,13 @@ async def _run_handoffs(instance: Instance, *, force: bool) -> str:
 async def hand_over(instance: Instance, reason: str) -> str:
     """Run step 2 unless it has succeeded before, and return the reasons for which it has failed."""
     runner = instance.runner
-    if not (instance.handovers and runner.has_joined and runner.running):
+    if not (instance.drain_steps and runner.has_joined and runner.running):
         return ""
     runner.health.set_departure(reason)
     try:
         async with asyncio.timeout(_HANDOVER_SECONDS_MAX + runner.config.shutdown_grace_seconds):
             loop = instance.calls.get_handler_loop()
-            problems = await asyncio.gather(*(run_on_loop(loop, handover()) for handover in instance.handovers))
+            problems = await asyncio.gather(*(run_on_loop(loop, step()) for step in instance.drain_steps))
     except TimeoutError:
         return "its handover did not finish, because the application's event loop is blocked"
     return "; ".join(filter(None, problems))
