@@ -3,8 +3,6 @@
 A repair service with ``gossiper`` or ``listen`` registers it on that port.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
@@ -86,7 +84,7 @@ class Delegate(Protocol):
 
     def repair(
         self, keyspace: str, options: RepairOptions | None = None, *, wait_seconds: float | None = None
-    ) -> AsyncGenerator[RepairUpdate, None]:
+    ) -> AsyncGenerator[RepairUpdate]:
         """Run a repair, and yield its updates."""
 
 

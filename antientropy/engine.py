@@ -1,7 +1,5 @@
 """Runs the repairs of one process. It opens no port, and does not know whether a gossiper exists."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing
@@ -231,7 +229,7 @@ class RepairEngine:
 
     async def repair(
         self, keyspace: str, options: RepairOptions | None = None, *, wait_seconds: float | None = None
-    ) -> AsyncGenerator[RepairUpdate, None]:
+    ) -> AsyncGenerator[RepairUpdate]:
         """Make the replicas of a keyspace equal in the whole cluster, as :meth:`.RepairService.repair` describes."""
         options = await self.resolve_options(keyspace, options)
         ranges = self.membership.select(keyspace, options)
@@ -261,15 +259,13 @@ class RepairEngine:
         options: RepairOptions | None = None,
         *,
         wait_seconds: float | None = None,
-    ) -> AsyncGenerator[RepairUpdate, None]:
+    ) -> AsyncGenerator[RepairUpdate]:
         """Repair ascending, disjoint ranges, each with its own peers. In all other respects, this is :meth:`repair`."""
         self.node.get_replica(keyspace)
         self.check_started()
         return self._running.follow(keyspace, ranges, options or RepairOptions(), wait_seconds)
 
-    def run_part(
-        self, keyspace: str, options: RepairOptions, part: RepairPart | None
-    ) -> AsyncGenerator[RepairUpdate, None]:
+    def run_part(self, keyspace: str, options: RepairOptions, part: RepairPart | None) -> AsyncGenerator[RepairUpdate]:
         """Repair the requested ranges that this node holds, for another node. Without ``part``, run all steps."""
         self.node.get_replica(keyspace)
         self.check_started()

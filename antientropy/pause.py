@@ -10,8 +10,6 @@ These rules hold:
 4. The key is published from a member's first message on, so that the application's metadata cannot take its room.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The scheduler that repairs each range once per period, using :mod:`antientropy.core.repair_schedule`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,10 +1,8 @@
 """A Merkle tree for use without a cluster. It adds keys and a serialized form to the tree that repair compares."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import numpy as np
 from xxhash import xxh3_64_digest
@@ -32,10 +30,8 @@ system.register_at_fork(
     before=_pending_lock.acquire, after_in_parent=_pending_lock.release, after_in_child=_pending_lock.release
 )
 
-Key = TypeVar("Key", bound=str | bytes)
 
-
-class MerkleTree(Generic[Key]):  # noqa: PLW1641 - a mutable tree must not be hashable
+class MerkleTree[Key: str | bytes]:  # noqa: PLW1641 - a mutable tree must not be hashable
     """A Merkle tree (Merkle, CRYPTO 1987) that finds where two sets of keys and values differ.
 
     ``tree[key] = value`` and ``del tree[key]`` update one path, and ``==`` compares the roots. The tree stores no
@@ -269,7 +265,7 @@ def _frame_hashes(nodes: Sequence[TokenRange], hashes: bytes) -> bytes:
     return _HEADER + hashes + xxh3_64_digest(bounds + hashes)
 
 
-def _build_rows(entries: list[Entry[Key]]) -> RowDigests:
+def _build_rows[Key: str | bytes](entries: list[Entry[Key]]) -> RowDigests:
     return RowDigests.from_lists([entry[0] for entry in entries], [0] * len(entries), [entry[2] for entry in entries])
 
 
@@ -280,7 +276,7 @@ def _check_pair(pair: object) -> tuple[Any, str | bytes]:
     raise TypeError(f"each item of pairs must be a (key, value) pair of str or bytes, got {pair!r:.80}")
 
 
-def _build_entry(key: Key, value: str | bytes) -> Entry[Key]:
+def _build_entry[Key: str | bytes](key: Key, value: str | bytes) -> Entry[Key]:
     key_bytes = _encode(key)
     return hashing.token_of(key_bytes), key_bytes, hashing.row_digest(key_bytes, 0, False, _encode(value)), key
 

@@ -8,8 +8,6 @@ benchmark that measures real time. Results are also kept in ``build/benchmarks``
 where it stopped, if the commit is the same.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The entry point of the ``gossiper`` command and of ``python -m gossiper``."""
 
-from __future__ import annotations
-
 import sys
 
 from peerkit.interrupts import run_quietly

@@ -4,8 +4,6 @@ This module only connects the two layers, ``gossiper.core`` and ``gossiper.coord
 events, and executes the returned effects in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 from types import MappingProxyType

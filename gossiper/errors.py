@@ -1,7 +1,5 @@
 """The exceptions raised by this library. A call that raises one of them leaves the node's state unchanged."""
 
-from __future__ import annotations
-
 from typing import Final
 
 

@@ -1,7 +1,5 @@
 """Shows the progress of a long operation: as a progress bar on a terminal, and as occasional lines otherwise."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys
@@ -12,6 +10,10 @@ from datetime import UTC, datetime
 from typing import Final, TextIO
 
 import click
+lazy from rich.console import Console, Group
+lazy from rich.live import Live
+lazy from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+lazy from rich.text import Text
 
 #: The interval between periodic progress lines, which replace the progress bar when the output is redirected.
 PROGRESS_INTERVAL_SECONDS: Final = 10.0
@@ -85,11 +87,6 @@ def open_display(*, is_output_data: bool) -> Iterator[ProgressDisplay]:
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         yield ProgressDisplay(echo, None, has_periodic_lines=True)
         return
-    from rich.console import Console, Group  # noqa: PLC0415 - slow to import
-    from rich.live import Live  # noqa: PLC0415 - slow to import
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: PLC0415 - slow to import
-    from rich.text import Text  # noqa: PLC0415 - slow to import
-
     # NO_COLOR disables color, but not the progress bar.
     console = Console(stderr=True, no_color=not should_use_color(sys.stderr), highlight=False)
     time_columns = [TimeElapsedColumn()] if console.width >= _WIDE_BAR_COLUMNS_MIN else []

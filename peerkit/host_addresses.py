@@ -7,8 +7,6 @@ While the name server fails or is slow, the last known addresses of a name are u
 otherwise cut off peers that are still reachable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

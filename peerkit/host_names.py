@@ -5,8 +5,6 @@ from the server at that address, but it still sends the site's name as ``Host``.
 name can, even one without a dot, because of search domains and multicast name resolution.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ third-party modules. A command's ``__main__`` therefore imports only this module
 rest.
 """
 
-from __future__ import annotations
-
 import os
 
 TYPE_CHECKING = False  # Avoids importing typing, which takes longer to load than this module.

@@ -4,8 +4,6 @@ A misconfigured peer sends the same invalid message every second. The first reje
 follows a minute later, and reports how many were suppressed.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import sys

@@ -6,16 +6,13 @@ them by registering the collection::
     prometheus_client.REGISTRY.register(gossiper.metrics)
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
-if TYPE_CHECKING:
-    from prometheus_client import Metric
-    from prometheus_client.registry import Collector
+lazy from prometheus_client import Metric
+lazy from prometheus_client.registry import Collector
 
 Labels: TypeAlias = tuple[tuple[str, str], ...]
 """The labels of a series, as (name, value) pairs sorted by name."""
@@ -155,8 +152,6 @@ class Metrics:
         Yields:
             One metric family per name.
         """
-        from prometheus_client import Metric  # noqa: PLC0415 - only needed when metrics are exported
-
         descriptions = {name.partition("{")[0]: text for name, text in self._descriptions.items()}
         families = {
             name: Metric(name.removesuffix("_total"), text, "counter")

@@ -1,7 +1,5 @@
 """Creates tracing spans if OpenTelemetry is configured, either in code or with ``opentelemetry-instrument``."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """Encodes the values that applications exchange: JSON values and bytes. Decoding never runs code, unlike unpickling."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ checks run. With it, the tests and the static checks of that kind run concurrent
 one fails, so that all errors are reported together.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import os

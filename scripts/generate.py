@@ -3,8 +3,6 @@
 Usage: ``python -m scripts.generate [--check]``. With ``--check``, the exit status is 1 if a file is out of date.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -4,8 +4,6 @@ UP and DOWN are bars across the picture, and the states between them are boxes, 
 that does not fit this layout is an error, and is never omitted.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final, NamedTuple

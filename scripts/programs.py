@@ -5,8 +5,6 @@ package is removed, and the new services are neither started nor enabled. kustom
 are installed in ``build/programs`` with micromamba or Go. Set ``TEST_NO_INSTALL=1`` to install nothing.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

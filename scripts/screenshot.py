@@ -3,8 +3,6 @@
 It needs Chromium on the PATH. The nodes use ports from 7500, so that it can run beside ``make cluster``.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -10,8 +10,6 @@ Each violation is printed with the command that reproduces it. To resume an inte
 ``--first``. The exit status is 1 if anything was found, or if a test could not run.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Checks the types of the arguments of the public classes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from numbers import Integral, Real
 from types import GenericAlias

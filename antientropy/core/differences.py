@@ -1,7 +1,5 @@
 """Counts what a repair finds in one range, across all passes and sessions that cover it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import numpy as np

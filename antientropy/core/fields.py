@@ -5,8 +5,6 @@ look like such an encoding, and then get a prefix too. Every byte string is thus
 so a database can hold any row of another store. The encoding is stored data, and determines the token of a key.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final, TypeAlias
 

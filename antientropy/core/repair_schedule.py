@@ -7,8 +7,6 @@ for retries. A random phase determines the exact time, so that nodes that were s
 Times are passed in as Unix times in seconds. The local time of day is derived from ``now + utc_offset``.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ besides the key. Records are kept in sorted chunks. A change copies only its own
 snapshot is a reference, and a reader needs no lock.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

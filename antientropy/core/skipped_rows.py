@@ -1,7 +1,5 @@
 """The rows that a replica could not send or store during a repair."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from antientropy.limits import KEY_BYTES_MAX, SKIP_REASON_CHARACTERS_MAX, SKIPPED_ROWS_LISTED_MAX

@@ -1,19 +1,15 @@
 """The keys of a ``MerkleTree`` in token order."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from itertools import chain, pairwise
-from typing import Generic, TypeVar
 
 from antientropy.core.tokens import LEVEL_BITS, TOKEN_BITS, TokenRange
 
-Key = TypeVar("Key")
 #: A key's token, its bytes, the digest of its pair, and the key as it was passed. The bytes order equal tokens.
-Entry = tuple[int, bytes, bytes, Key]
+type Entry[Key] = tuple[int, bytes, bytes, Key]
 
 
-class SortedEntries(Generic[Key]):
+class SortedEntries[Key]:
     """Entries in one sorted list for each node of a tree level, so that an insertion moves only those of its node.
 
     Args:

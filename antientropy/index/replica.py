@@ -13,8 +13,6 @@ A write that a signal handler has interrupted may be missing from the log. Nothi
 from an earlier snapshot, and the next comparison rebuilds the index.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from abc import ABC, abstractmethod

@@ -5,8 +5,6 @@ reads. An open reader would pin about 11 KiB of an LMDB file for every concurren
 reports take 33 bytes each, and undoing them on the current digests gives the same view.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing

@@ -9,8 +9,6 @@ application's database it is random, and makes every commit rewrite pages all ov
 3. A chunk that does not follow the previous one starts a new window, because ``merge`` must not get a key twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -1,16 +1,10 @@
 """The thread for a replica's long-running work."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import ParamSpec, TypeVar
 
 from antientropy.stores.threads import application_threads
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Worker(ThreadPoolExecutor):
@@ -23,7 +17,7 @@ class Worker(ThreadPoolExecutor):
         super().__init__(1, thread_name)
         self._job_lock, self._is_closed = threading.RLock(), False
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> Future[T]:
         """Schedule ``function``, or raise ``RuntimeError`` after :meth:`shutdown`."""
 
         def run() -> T:

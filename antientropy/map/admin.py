@@ -1,7 +1,5 @@
 """The ``antientropy.v1.MapAdminService``, through which ``nodetool`` reads and writes the maps of one member."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from heapq import nsmallest

@@ -4,8 +4,6 @@ SQLite does the locking and the crash recovery. No process owns any part of the 
 freely. It uses the rollback journal, because a damaged write-ahead log would lose its last commits without an error.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterable, Iterator

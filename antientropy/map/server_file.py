@@ -8,8 +8,6 @@ map would end with them. These rules hold:
 3. Without ``/proc`` or a writable directory, the map has no file.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

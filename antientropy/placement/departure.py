@@ -14,8 +14,6 @@ A replica of a ``FixedMembership`` only repairs with the replicas that run. It l
 replicator does, because the last replicas could otherwise never leave.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

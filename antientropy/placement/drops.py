@@ -14,13 +14,11 @@ A row that is dropped too soon is lost for good. These rules hold:
 7. A node that leaves gives up its rows even without ``drop``. Rule 6 then applies to each owner that has an ID.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import numpy as np
 
@@ -35,14 +33,12 @@ from antientropy.repair.rpc.client import translate_errors
 from antientropy.scanned.replica import ScannedReplica
 from antientropy.v1 import repair_pb2 as pb
 
-Report = TypeVar("Report")
-
 #: The interval between the reports of slow work, which show the caller that this node is alive.
 _REPORT_INTERVAL_SECONDS: Final = 1.0
 _NO_ID_REASON: Final = "has no ID for its store; give it a system_table"
 
 
-async def finish(node: LocalNode, request: pb.FinishRequest) -> AsyncGenerator[pb.FinishResponse, None]:
+async def finish(node: LocalNode, request: pb.FinishRequest) -> AsyncGenerator[pb.FinishResponse]:
     """Handle a Finish request of this node or of another one, and yield the totals."""
     keyspace = node.resolve_keyspace(request.keyspace)
     ranges = zip(codec.read_ranges(request.strays), request.strays, strict=True)
@@ -64,7 +60,7 @@ async def finish(node: LocalNode, request: pb.FinishRequest) -> AsyncGenerator[p
         node.metrics.set("antientropy_stray_rows", max(0, total - response.dropped_count), keyspace=keyspace)
 
 
-async def keep(node: LocalNode, request: pb.KeepRequest) -> AsyncGenerator[pb.KeepResponse, None]:
+async def keep(node: LocalNode, request: pb.KeepRequest) -> AsyncGenerator[pb.KeepResponse]:
     """Handle a Keep request. As an owner, write the rows that another node drops, and show that the turn lasts."""
     keyspace = node.resolve_keyspace(request.keyspace)
     tokens = codec.decode_tokens(request.tokens, ALL_TOKENS).tolist() if request.tokens else []
@@ -82,9 +78,9 @@ async def keep(node: LocalNode, request: pb.KeepRequest) -> AsyncGenerator[pb.Ke
     yield response
 
 
-async def _report_during(
+async def _report_during[Report](
     node: LocalNode, work: Coroutine[None, None, None], build_report: Callable[[], Report]
-) -> AsyncGenerator[Report, None]:
+) -> AsyncGenerator[Report]:
     """Run ``work``, and yield a report at intervals until it has finished. Closing the generator cancels it."""
     task = asyncio.create_task(work, name="antientropy drops")
     try:

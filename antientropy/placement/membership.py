@@ -13,8 +13,6 @@ not own. These rules hold:
 :mod:`antientropy.placement.drops` has the rules for dropping stray rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The two sources from which a service learns whether a node is alive: a gossiper, or none."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

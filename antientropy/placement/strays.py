@@ -3,8 +3,6 @@
 :mod:`antientropy.placement.membership` defines stray rows, and :mod:`antientropy.placement.drops` drops them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import aclosing
 from dataclasses import replace

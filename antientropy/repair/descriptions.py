@@ -1,7 +1,5 @@
 """Describes the replicas of a keyspace for operators."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ Every request from a session's coordinator, including a heartbeat, renews its le
 therefore blocks others for at most one lease period. The coordinator also takes a lease on its own node.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Starts, lists and cancels the repairs and copies that one node runs."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
@@ -64,7 +62,7 @@ class RunningRepairs:
         options: RepairOptions,
         wait_seconds: float | None,
         part: RepairPart | None = None,
-    ) -> AsyncGenerator[RepairUpdate, None]:
+    ) -> AsyncGenerator[RepairUpdate]:
         """Run a repair of ``ranges``, and yield its updates. Closing the generator cancels the repair."""
         node = self._node
         wait_seconds = limits.LEASE_WAIT_SECONDS if wait_seconds is None else wait_seconds
@@ -166,7 +164,7 @@ class RunningRepairs:
 
 
 async def finish_repair(
-    updates: AsyncGenerator[RepairUpdate, None], report_progress: Callable[[RepairUpdate], None] = lambda _: None
+    updates: AsyncGenerator[RepairUpdate], report_progress: Callable[[RepairUpdate], None] = lambda _: None
 ) -> RepairUpdate:
     """Run a repair to its end, and return the last update."""
     async with aclosing(updates):

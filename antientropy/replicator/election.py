@@ -7,8 +7,6 @@ These rules hold:
 3. Without a claim, each worker claims after its own delay. The one that is due may be paused, and never claim.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

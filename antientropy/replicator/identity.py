@@ -13,8 +13,6 @@ Members that gossip the same database or the same name are *twins*. These rules 
 5. A member without a table that it can overwrite gossips no database, and is known only by its name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import suppress

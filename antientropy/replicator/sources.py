@@ -8,8 +8,6 @@ Each member gossips a :class:`~antientropy.replicator.replicas.Mark`. These rule
    because clocks may differ.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 

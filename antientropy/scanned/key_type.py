@@ -11,8 +11,6 @@ move the row away from the nodes on which the application reads it. These rules 
    is not set does not take one from a scan if those calls have had only other types.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterable, Mapping

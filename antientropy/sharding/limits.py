@@ -1,7 +1,5 @@
 """The limits of a sharded store, each with its rationale. Those of rows and repairs are one level up."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from antientropy.limits import REPLICAS_MAX

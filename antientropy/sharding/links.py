@@ -1,7 +1,5 @@
 """The connection from a coordinator to one replica, which combines the operations of all requests into few calls."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The metrics that a sharded store exports in addition to those of the gossiper and the repair service."""
 
-from __future__ import annotations
-
 from types import MappingProxyType
 from typing import Final
 

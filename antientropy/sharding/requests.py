@@ -1,7 +1,5 @@
 """Checks and counts the requests of an application or a client, and turns them away once the node stops serving."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Iterator, Mapping

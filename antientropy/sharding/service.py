@@ -1,7 +1,5 @@
 """The ``kvstore.v1.ClusterService``, through which nodes exchange rosters and reach each other's replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The watermarks and closed partitions that a store enforces on writes, decoded from its metadata."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

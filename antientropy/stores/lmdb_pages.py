@@ -1,7 +1,5 @@
 """Computes the least space that rows take in the pages of LMDB. The layout is that of ``mdb_node_add`` in ``mdb.c``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -4,8 +4,6 @@ Rows are read from the current state of the store, one page at a time, and no re
 row is at least as new as the one that the search found, so sending it instead is always correct.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 

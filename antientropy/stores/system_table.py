@@ -14,8 +14,6 @@ Key                    Value
 These are stored data. The library adds entries, and only an operator deletes one. All functions block.
 """
 
-from __future__ import annotations
-
 import secrets
 from typing import Final, Protocol, TypeGuard
 

@@ -1,16 +1,12 @@
 """The threads for work that may block for as long as a store does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor
-from typing import Final, TypeVar
+from typing import Final
 
 from antientropy.stores.base import RowStore
 from peerkit.tasks import DaemonPool
-
-Result = TypeVar("Result")
 
 #: The threads that run the application's functions. One that hangs must not keep its process from exiting.
 application_threads: Final = DaemonPool("antientropy application")
@@ -21,7 +17,7 @@ async def in_thread[*Args, T](executor: Executor | None, function: Callable[[*Ar
     return await asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
 
 
-async def run_blocking(function: Callable[..., Result], *arguments: object) -> Result:
+async def run_blocking[Result](function: Callable[..., Result], *arguments: object) -> Result:
     """Return the result of ``function``, which may block for as long as the application's store does."""
 
     def call() -> Result:

@@ -1,7 +1,5 @@
 """Persists a replica's tombstone watermarks in its store, following the rules in :mod:`antientropy.core.tombstones`."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence

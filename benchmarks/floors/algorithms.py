@@ -1,7 +1,5 @@
 """The failure detector and the Merkle tree, which applications use without a cluster."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The floor of a command, which imports only gRPC: ``bare_client.py ADDRESS (call TEXT | scan | load FILE)``."""
 
-from __future__ import annotations
-
 import json
 import marshal
 import sys

@@ -1,7 +1,5 @@
 """The gRPC server of the floors, which has no interceptors, no protobuf and no event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

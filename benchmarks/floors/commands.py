@@ -3,8 +3,6 @@
 The floor of a command is :mod:`benchmarks.floors.bare_client`. Its server keeps the rows in LMDB, in token order.
 """
 
-from __future__ import annotations
-
 import json
 import marshal
 import subprocess

@@ -7,8 +7,6 @@ Linux. The interface and its floor take turns, and the ratio is the median of th
 status is 1 if ten times the size raises a cost more than three times as much as it raises the work of the job.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import logging
 import sys

@@ -1,7 +1,5 @@
 """The running members on which the cases operate."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

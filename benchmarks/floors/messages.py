@@ -1,7 +1,5 @@
 """Publishing, events and direct calls, through the blocking ``Gossiper``."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

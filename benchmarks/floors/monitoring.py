@@ -1,7 +1,5 @@
 """The metrics and the status page, as a WSGI server requests them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from contextlib import closing

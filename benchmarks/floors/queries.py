@@ -1,7 +1,5 @@
 """The queries of a member's view. Their floors read a dict of records that are ready to be returned."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count, cycle, repeat
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """The shared map of one member without a file, and the pushes of a ``Replicator`` to one peer."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

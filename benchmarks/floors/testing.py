@@ -1,7 +1,5 @@
 """The ``MemoryCluster`` on which applications run their tests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

@@ -1,7 +1,5 @@
 """Defines a case, and times it at two sizes beside its floor."""
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable, Iterator

@@ -10,8 +10,6 @@ After a minute of idling it counts the bytes of all messages, including heartbea
 members publish changes, and finally some hosts fail. The times are those of the last member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import statistics

@@ -11,8 +11,6 @@ its members restart afterward. Each figure is the worst of all runs. Messages fl
 time to heal does not include the backoff of real connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -8,8 +8,6 @@ nodes. For gossiper, that is the first SYN, encoding, validation and all of ``Go
 ``benchmarks/peers/__init__.py`` lists the tools that the other libraries require.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import tempfile

@@ -11,8 +11,6 @@ covers. The engine's part of it is the time in ``GossipEngine.handle``, which is
 Memory is what the member has allocated after joining, measured with ``tracemalloc`` in a separate run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

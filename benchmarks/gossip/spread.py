@@ -10,8 +10,6 @@ The last table shows the effect of lost requests, among at most 30 members, or 1
 ``Cassandra-style`` uses the same members, but gossips heartbeats in every round and starts no rumours.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -11,8 +11,6 @@ Then real processes publish ``LOAD`` at the same periods, over gRPC in plaintext
 own, in which the kernel counts the bytes of whole IP packets. That requires Linux, and takes a minute for each period.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -7,8 +7,6 @@ The views come from the model of ``support/states.py``, and the systems take tur
 complete idle member, with its timers and heartbeats. Cassandra's include only the exchange. Neither has a transport.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from pathlib import Path

@@ -10,8 +10,6 @@ This requires Linux with user namespaces, IPv6 on loopback and ``ip``. Cassandra
 memory for three heaps of 2 GB. Without ``java`` or ``mvn``, its recorded figures are shown.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import time

@@ -10,8 +10,6 @@ two commits, run this again with ``--checkout`` and a work tree of the other one
 This requires Linux with user namespaces, IPv6 on loopback and ``ip``.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

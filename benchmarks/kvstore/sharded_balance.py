@@ -5,8 +5,6 @@ Usage: ``python -m benchmarks.kvstore.sharded_balance [--nodes N,N] [--sets N] [
 For each of many random sets of host IDs, the partitions of the node that owns the most are divided by an equal share.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from random import Random

@@ -7,8 +7,6 @@ hashes the rows. Three nodes on SQLite then take turns with three nodes that run
 stores. This works only on Linux, and needs about 1,500 bytes of space per row in the temporary directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

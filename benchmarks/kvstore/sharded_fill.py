@@ -8,8 +8,6 @@ must read its store before a repair can run. This works only on Linux, and needs
 temporary directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

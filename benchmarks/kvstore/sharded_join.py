@@ -7,8 +7,6 @@ handoff sends to them. That is one set of host IDs. For many other sets, the rat
 from the placement alone, in partitions instead of rows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import tempfile

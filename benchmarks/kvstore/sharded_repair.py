@@ -7,8 +7,6 @@ it coordinates all of them. The stores and its transport do the counting. A last
 shows that they count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

@@ -13,8 +13,6 @@ Set ``ETCD`` to the etcd executable if it is not on the PATH (Debian provides it
 only the store is measured.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

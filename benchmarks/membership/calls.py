@@ -7,8 +7,6 @@ the median of the ratios. By default a member's protocol has its own thread, whi
 The bare calls run in processes of their own, because a second event loop that uses gRPC would slow them down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import statistics

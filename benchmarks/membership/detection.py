@@ -13,8 +13,6 @@ exponential model and a phi threshold of 8. With ``--nodes 1000``, the benchmark
 In the second table, a share of 90 hosts fails at the same moment. It shows the slowest of three runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -12,8 +12,6 @@ that holds the GIL, and the others are synthetic. The second table tunes each pe
 gossiper's default. The third shows complete members in virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -10,8 +10,6 @@ The two take turns going first, and the results are the medians of the pairs. A 
 compiles the bytecode and may create the secret.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

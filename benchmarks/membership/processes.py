@@ -20,8 +20,6 @@ for each other, so that the start can be reported with and without imports. Thes
 A healthy member counts as convicted if any member ever reports it down. Each library takes about six minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -4,8 +4,6 @@ The programs are built under ``build/peers``. Cassandra requires Java 17 and ``m
 chitchat, riblt and negentropy require ``cargo``. A peer whose tools or packages are missing is skipped with a message.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -8,8 +8,6 @@ sketch depends on their hashes. Cassandra sends a complete Merkle tree however m
 ``benchmarks/peers/__init__.py`` lists the required tools.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import tempfile

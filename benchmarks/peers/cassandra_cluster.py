@@ -1,7 +1,5 @@
 """Three nodes of Apache Cassandra for :mod:`benchmarks.support.repair_trials`, run from the jars of the built peer."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

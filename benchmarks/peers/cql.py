@@ -3,8 +3,6 @@
 Unlike a driver, this calls only the node that it is given, and sends nothing in the background.
 """
 
-from __future__ import annotations
-
 import io
 import socket
 import struct

@@ -5,8 +5,6 @@ Usage: ``python -m benchmarks.replication.own_store [--rows N] [--differences N]
 Each of two replicas is a process with a SQLite table. The CPU time is that of the whole process, including gossip.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3

@@ -8,8 +8,6 @@ the median of their ratios. The rates are tried in turn, until the writer cannot
 ``deliver`` is timed until it returns, which it does when one other process has the row.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor

@@ -15,8 +15,6 @@ rows. The result is the ratio of the two 99th percentiles. The second store is i
 share a disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import multiprocessing

@@ -7,8 +7,6 @@ gives each partition three owners. The run fails unless each repair leaves the n
 its owners.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import hashlib

@@ -7,8 +7,6 @@ each member is a process with default settings, which reports when its callback 
 runs in virtual time, and counts the payloads of all calls in both directions, without the headers of gRPC and TLS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import shutil

@@ -7,8 +7,6 @@ or verifying anything. Both take turns, and the CPU time is that of their two pr
 ``ordered`` run only with the smallest number of rows.
 """
 
-from __future__ import annotations
-
 import logging
 import marshal
 import time

@@ -8,8 +8,6 @@ when nothing has been scanned for 45 s, because a repair that is due starts afte
 workers of each host are up. Otherwise all of them can be recycled together, and then the store does need a repair.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -4,8 +4,6 @@ It compares versions, and fills and parses the same protobuf columns. For each c
 the member's values, updates two checksums and records an event. It has no liveness, rumours or rules.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ It reads those rows from one LMDB file and verifies their checksums, and sends t
 hashes each, reads the row that it replaces, and commits once. It searches for nothing, and keeps no index.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import tempfile

@@ -5,8 +5,6 @@ Usage: ``python -m benchmarks.support.bare_store DIRECTORY ADDRESS PEER PEER``
 A put reads the stored row here and on one peer. It then commits on all three nodes, and returns after two commits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from concurrent.futures import ThreadPoolExecutor

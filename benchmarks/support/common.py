@@ -1,7 +1,5 @@
 """Helpers shared by the benchmarks: argument parsing, machine information and table formatting."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

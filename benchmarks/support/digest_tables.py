@@ -1,7 +1,5 @@
 """Formats the cases of ``benchmarks.gossip.digests``: a summary that fits one screen, and the complete tables."""
 
-from __future__ import annotations
-
 import statistics
 import textwrap
 from random import Random

@@ -1,7 +1,5 @@
 """A cluster of ``kvstore`` processes for :mod:`benchmarks.support.repair_trials`."""
 
-from __future__ import annotations
-
 import io
 import json
 import tempfile

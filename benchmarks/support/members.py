@@ -4,8 +4,6 @@ The members come from ``gossiper.testing``. Progress is followed through their e
 1,000 members would take longer than simulating them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Sequence

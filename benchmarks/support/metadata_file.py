@@ -1,7 +1,5 @@
 """Reads the keys and values that a user's members publish, from a file with one ``KEY=VALUE`` per line."""
 
-from __future__ import annotations
-
 import codecs
 from pathlib import Path
 from typing import Final

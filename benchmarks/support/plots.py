@@ -1,7 +1,5 @@
 """The plots of the benchmarks. Matplotlib is imported late, because ``make test`` does not install it."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Members append their events to one file, with their own timestamps. The harness 
 and takes everything else from ``/proc``, so it uses little CPU time and never calls a member.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

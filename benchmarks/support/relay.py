@@ -1,7 +1,5 @@
 """A TCP relay that counts the bytes that it forwards."""
 
-from __future__ import annotations
-
 import asyncio
 
 

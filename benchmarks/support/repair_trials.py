@@ -4,8 +4,6 @@ A cluster runs in a network namespace that has only loopback, which requires Lin
 IPv4, and ``nodetool`` reaches them over IPv6. The namespace's counter of IPv4 bytes thus has only the nodes' traffic.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pkgutil

@@ -1,7 +1,5 @@
 """Counts every message of a rolling restart among complete members in virtual time, including the rumours."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

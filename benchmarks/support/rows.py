@@ -1,7 +1,5 @@
 """Test data for the repair benchmarks of all libraries: identical stores, and changes that make them differ."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack
 from pathlib import Path

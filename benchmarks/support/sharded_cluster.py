@@ -1,7 +1,5 @@
 """A sharded cluster in one process, over gRPC on loopback, which counts the rows and calls of its nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

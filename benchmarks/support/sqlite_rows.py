@@ -1,7 +1,5 @@
 """An application's database on SQLite for an ``ApplicationRowStore``, which records the time in its functions."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 import time

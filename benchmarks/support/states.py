@@ -14,8 +14,6 @@ clock), and the nodes ``a`` and ``b``, each with an ``endpoint`` and a ``view``.
 ``version`` (tick * 16 + counter) and a ``value``.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import math

@@ -3,8 +3,6 @@
 Each start and stop of a worker, and each scan, appends a line to a log beside that file.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import AsyncIterator, Callable, Iterator

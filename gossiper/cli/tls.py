@@ -1,7 +1,5 @@
 """The ``gossiper tls`` commands, which create a cluster's certificate authority (CA) and issue certificates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,6 +10,7 @@ import click
 from gossiper.errors import LocalStateError
 from peerkit.cli import CommandGroup, format_examples, output_option, print_result
 from peerkit.tls.errors import TlsError
+lazy from peerkit.tls.ca import CA_KEY_FILE, create_ca, issue_certificate
 
 #: The longest validity of a certificate, which is that of the CA.
 _DAYS_MAX: Final = 3650
@@ -59,8 +58,6 @@ def tls() -> None:
 def init(*, cluster_name: str, renew: bool, authority: Path, output: str) -> None:
     """Create the certificate authority (CA) of a cluster."""
     with _translate_tls_errors():
-        from peerkit.tls.ca import CA_KEY_FILE, create_ca  # noqa: PLC0415 - would slow down --help
-
         create_ca(authority, cluster_name, renew=renew)
     key_path = str(authority / CA_KEY_FILE)
     text = f"{key_path} grants access to cluster {cluster_name!r}. Keep it safe; nodes do not need it."
@@ -113,8 +110,6 @@ def _issue(
     if not 0 < days <= _DAYS_MAX:
         raise click.BadParameter(f"expected more than 0 and at most {_DAYS_MAX}, got {days:g}", param_hint="--days")
     with _translate_tls_errors():
-        from peerkit.tls.ca import issue_certificate  # noqa: PLC0415 - would slow down --help
-
         identity = issue_certificate(authority, target, role, name=name, hosts=hosts, days=days)
     content = {"directory": str(target), "identity": str(identity), "days": days}
     print_result(output, content, f"{target}: {identity}, valid for {days:g} days")

@@ -1,7 +1,5 @@
 """The events that subscribers receive about leaders, in addition to those about membership."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossiper.core.model.events import EndpointView, MembershipEvent

@@ -4,8 +4,6 @@
 * ``owners`` decides which member owns a key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from random import Random
 

@@ -1,7 +1,5 @@
 """Role names, and the format of LEADERSHIP and JOB_RUNS: JSON objects that map role names to lists of integers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Carries out the commands of the application and of operators that change what this node publishes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -4,8 +4,6 @@ The layer runs between ``MembershipEngine.apply`` and ``MembershipEngine.spread`
 calls it. It must not modify the members that it receives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 

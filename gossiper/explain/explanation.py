@@ -5,8 +5,6 @@ protobuf messages with the same field names. Ages are in seconds before the expl
 means that the event never happened or that its time is unknown.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final

@@ -4,8 +4,6 @@ A watcher moves on when its member is convicted. The recorder keeps following th
 whole silence. Like the detector, it counts the reply to a probe as a heartbeat.
 """
 
-from __future__ import annotations
-
 from array import array
 from dataclasses import dataclass, field
 from typing import Final

@@ -3,8 +3,6 @@
 The report starts with the verdict and the recommended action, followed by the evidence and then the protocol details.
 """
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence

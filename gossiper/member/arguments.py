@@ -4,8 +4,6 @@ A wrong type raises ``TypeError``, and an impossible value raises ``ValueError``
 Limits on what is sent to peers are checked by the core, which raises ``PublishError``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from datetime import timedelta

@@ -6,11 +6,9 @@
 3. The member announces LEFT, waits for its peers to confirm that, and ends its gossip.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from gossiper.core.model.application_states import Status
 from gossiper.core.model.effects import LeaveRequested, ShutdownRequested, StatusChangeRequested
@@ -18,10 +16,8 @@ from gossiper.errors import GossipError, LifecycleError
 from gossiper.member.protocol.reports import LeaveReport
 from gossiper.member.threads.protocol_loop import run_on_loop
 from peerkit.logs import get_logger
-
-if TYPE_CHECKING:
-    from gossiper.member.instance import Instance
-    from gossiper.member.protocol.runner import ProtocolRunner
+lazy from gossiper.member.instance import Instance
+lazy from gossiper.member.protocol.runner import ProtocolRunner
 
 logger = get_logger(__name__)
 

@@ -4,13 +4,11 @@ This module uses dnspython because ``getaddrinfo`` does not support SRV records,
 Results are sorted, so that round-robin DNS does not change the seed list.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import dns.name
 from dns.asyncresolver import Resolver
@@ -30,8 +28,6 @@ _IPV6_ATTEMPTS: Final = 2
 SRV_TARGETS_MAX: Final = 512
 #: The maximum number of concurrent lookups for one SRV name. A name server may treat a larger burst as an attack.
 _CONCURRENT_LOOKUPS_MAX: Final = 16
-
-_T = TypeVar("_T")
 
 
 async def look_up(name: str, port: int | None) -> dict[str, tuple[str, ...]]:
@@ -59,7 +55,7 @@ async def look_up(name: str, port: int | None) -> dict[str, tuple[str, ...]]:
         raise SeedError(_describe_error(error)) from None
 
 
-async def _search(resolver: Resolver, name: str, query: Callable[[Resolver, dns.name.Name], Awaitable[_T]]) -> _T:
+async def _search[T](resolver: Resolver, name: str, query: Callable[[Resolver, dns.name.Name], Awaitable[T]]) -> T:
     """Return the first answer for a name in the search list. As in the system's resolver, no error ends the search."""
     errors: list[Exception] = []
     for candidate in _list_candidates(resolver, dns.name.from_text(name, None)):

@@ -3,8 +3,6 @@
 Jobs and callbacks run in real threads, so the cluster runs in real time, with a short gossip interval.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Isolates the members and the maps of an application's test."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

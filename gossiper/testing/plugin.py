@@ -20,8 +20,6 @@ inner coroutine::
 Such tests need no other plugin, and do not conflict with plugins that run ``async def`` tests on a real event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack
 from typing import Final

@@ -17,8 +17,6 @@ all of them: ``_selector`` with ``select(timeout)``, ``_process_events``, ``_clo
 ``asyncio.events._set_running_loop``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import os
@@ -27,14 +25,11 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
 from types import FrameType
-from typing import Any, Final, NoReturn, Self, TypeVar, TypeVarTuple
+from typing import Any, Final, NoReturn, Self
 
 from gossiper.core.model.versions import Now
 from gossiper.errors import GossipError
 from peerkit.log_queue import direct_logging
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 #: The initial monotonic time. It is not zero, because programs often treat a timestamp of 0 as unset.
 START_MONOTONIC_SECONDS: Final = 1_000.0
@@ -74,7 +69,7 @@ class VirtualLimitError(VirtualTimeError):
     """The program exceeded its virtual time limit, or is in a busy loop that keeps time from advancing."""
 
 
-class _NumberedTask(asyncio.Task[T]):
+class _NumberedTask[T](asyncio.Task[T]):
     """A task that hashes by its sequence number instead of its address, so that set order is deterministic."""
 
     def __init__(self, number: int, *args: Any, **options: Any) -> None:
@@ -243,7 +238,7 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
         self._task_count += 1
         return _NumberedTask(self._task_count, coro, loop=self, **options)
 
-    def call_soon_threadsafe(
+    def call_soon_threadsafe[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
         """Schedule a callback like ``call_soon``. Unlike on a real loop, only the loop's own thread may call this.
@@ -266,7 +261,7 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
             )
         return self.call_soon(callback, *args, context=context)
 
-    def run_in_executor(self, _executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+    def run_in_executor[*Ts, T](self, _executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
         """Run a function in the loop's own thread after ``thread_seconds`` of virtual time, ignoring the executor.
 
         Args:
@@ -461,7 +456,7 @@ class VirtualRunner:
         """Close the runner."""
         self.close()
 
-    def run(self, coroutine: Coroutine[Any, Any, T], *, limit_seconds: float | None = None) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T], *, limit_seconds: float | None = None) -> T:
         """Run a coroutine to completion. Its exceptions propagate to the caller.
 
         Args:
@@ -492,7 +487,7 @@ class VirtualRunner:
         self.loop.close()
 
 
-def run(
+def run[T](
     coroutine: Coroutine[Any, Any, T],
     *,
     start_wall: float = START_WALL_SECONDS,

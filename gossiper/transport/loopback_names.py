@@ -3,21 +3,17 @@
 No other host can reach such a member, and it calls none, so it would found a cluster of its own and lead it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from gossiper.errors import LocalStateError
 from peerkit.logs import get_logger
 from peerkit.rpc.servers import ListenError, resolve_listen_host
 from peerkit.tls.credentials import is_loopback
-
-if TYPE_CHECKING:
-    from gossiper.seeds import Seeds
+lazy from gossiper.seeds import Seeds
 
 logger = get_logger(__name__)
 

@@ -4,8 +4,6 @@ The server runs in the gossip event loop, which only relays the bytes of these c
 parses and handles them. If that loop stalls, its calls wait, but gossip continues.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable

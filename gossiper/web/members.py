@@ -1,7 +1,5 @@
 """The list of members on the status page."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ from which the page computes ages, and the reason why the data is not current, i
 tick for some seconds marks its data as out of date, because a hung server or a cut network closes no connection.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Final

@@ -1,7 +1,5 @@
 """Encodes, decodes and validates a node's reply to a ``ViewRequest``."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import asdict, fields
 from typing import Final

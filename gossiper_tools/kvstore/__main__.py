@@ -1,7 +1,5 @@
 """The entry point of the ``kvstore`` command and of ``python -m gossiper_tools.kvstore``."""
 
-from __future__ import annotations
-
 import os
 import sys
 

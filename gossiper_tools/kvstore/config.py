@@ -4,14 +4,10 @@ Each setting is a key in the TOML file and, with dashes instead of underscores, 
 Durations and sizes are plain numbers, with the unit in the name of the setting.
 """
 
-# ruff: noqa: PLC0415 - `kvstore --help` imports this module and should not have to import gRPC
-
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from antientropy.limits import SCRUB_PERIOD_SECONDS
 from antientropy.sharding.limits import REPLICATION_FACTOR_MAX
@@ -28,11 +24,9 @@ from gossiper_tools.kvstore.limits import (
 from peerkit import system
 from peerkit.settings import SettingsError, build, find_type_errors, read_toml
 from peerkit.tls.settings import copy_security_settings
-
-if TYPE_CHECKING:
-    from antientropy.config import RepairConfig
-    from antientropy.core.repair_schedule import SchedulerSettings
-    from gossiper import GossipConfig
+lazy from antientropy.config import RepairConfig
+lazy from antientropy.core.repair_schedule import SchedulerSettings, Window
+lazy from gossiper import GossipConfig
 
 #: The default ports, which are the same as Cassandra's.
 PEERS_PORT: Final = 7000
@@ -226,8 +220,6 @@ class KvStoreConfig:
     def _find_window_errors(self) -> list[str]:
         if self.repair_window is None:
             return []
-        from antientropy.core.repair_schedule import Window
-
         try:
             Window.parse(self.repair_window)
         except ValueError as error:
@@ -250,8 +242,6 @@ class KvStoreConfig:
         Raises:
             SettingsError: A gossip setting is invalid. The error uses the setting names of this class.
         """
-        from gossiper import GossipConfig
-
         shared_names = ("cluster_name", "listen", "advertise", "seeds", "web_hosts", "interval_seconds")
         values: dict[str, object] = {name: getattr(self, name) for name in shared_names} | copy_security_settings(self)
         origins = {name: name for name in values}
@@ -270,8 +260,6 @@ class KvStoreConfig:
         Returns:
             The repair settings.
         """
-        from antientropy.config import RepairConfig
-
         return RepairConfig(
             data_dir=self.data_dir / "repair",
             scrub_period_seconds=self.scrub_period_seconds,
@@ -284,8 +272,6 @@ class KvStoreConfig:
         Returns:
             The schedule, which is disabled if ``repair_period_seconds`` is 0.
         """
-        from antientropy.core.repair_schedule import SchedulerSettings
-
         period_seconds = self.repair_period_seconds
         return SchedulerSettings(
             enabled=period_seconds > 0,

@@ -1,7 +1,5 @@
 """The exceptions of the key-value store. Each message is one line that gives the problem and a remedy."""
 
-from __future__ import annotations
-
 from typing import Final, TypeAlias
 
 from antientropy.sharding.errors import ShardedStoreError

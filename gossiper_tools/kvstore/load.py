@@ -8,8 +8,6 @@ therefore reads a window of rows, and writes it in token order. These rules hold
 3. A row from a pipe waits at most ``_HOLD_SECONDS_MAX`` for further rows, beyond the time that earlier writes take.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import stat

@@ -1,7 +1,5 @@
 """The entry point of the ``nodetool`` command and of ``python -m gossiper_tools.nodetool``."""
 
-from __future__ import annotations
-
 import sys
 
 from peerkit.interrupts import run_quietly

@@ -1,20 +1,16 @@
 """The ``describecluster`` command, which summarizes the nodes, versions and keyspaces of the cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gossiper_tools.nodetool.members import list_members
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.ring import ring_state_to_json
 from peerkit.logs import escape_unprintable
-
-if TYPE_CHECKING:
-    from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
-    from antientropy.v1.admin_pb2 import DescribeReplicaResponse
-    from gossiper.v1.admin_pb2 import GetClusterViewResponse
+lazy from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
+lazy from antientropy.v1.admin_pb2 import DescribeReplicaResponse
+lazy from gossiper.v1.admin_pb2 import GetClusterViewResponse
 
 
 def cluster_to_json(

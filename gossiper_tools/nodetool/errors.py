@@ -1,7 +1,5 @@
 """The errors of nodetool commands. Each has an exit status and is printed as one line on standard error."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 import click

@@ -1,7 +1,5 @@
 """The commands ``reloadseeds``, ``getseeds`` and ``statusgossip``, which print the same text as in Cassandra."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError

@@ -1,8 +1,6 @@
 """The ``gossipinfo`` command, which shows the raw gossip state of every endpoint."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
@@ -11,9 +9,7 @@ from gossiper_tools.nodetool.render import (
     message_to_dict,
 )
 from peerkit.logs import escape_unprintable, format_rfc3339
-
-if TYPE_CHECKING:
-    from gossiper.v1.admin_pb2 import GetClusterViewResponse
+lazy from gossiper.v1.admin_pb2 import GetClusterViewResponse
 
 #: The display order of the states, as in Cassandra's ``ApplicationState``. Other states are listed last.
 _STATE_ORDER: Final = (

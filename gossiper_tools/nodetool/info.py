@@ -1,10 +1,8 @@
 """Commands that describe a single node: ``info``, ``failuredetector`` and ``replicas``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -22,11 +20,9 @@ from gossiper_tools.nodetool.repair_report import format_age
 from gossiper_tools.nodetool.ring import format_partition_counts, partition_counts_to_json
 from peerkit.logs import escape_unprintable, format_rfc3339
 from peerkit.port_ranges import collapse_port_ranges
-
-if TYPE_CHECKING:
-    from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
-    from antientropy.v1.admin_pb2 import DescribeReplicaResponse, SummarizeRepairsResponse
-    from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetFailureDetectorResponse, GetNodeInfoResponse, PhiView
+lazy from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
+lazy from antientropy.v1.admin_pb2 import DescribeReplicaResponse, SummarizeRepairsResponse
+lazy from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetFailureDetectorResponse, GetNodeInfoResponse, PhiView
 
 #: The ``PhiView.detector`` of an endpoint that nobody has measured, and the fields that it lacks.
 _UNMEASURED_DETECTOR: Final = "verdicts"

@@ -1,8 +1,6 @@
 """The ``jobs`` command, which shows the leader of each role and the runs of its job."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -10,9 +8,7 @@ from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import format_table, message_to_dict
 from gossiper_tools.nodetool.repair_report import format_age, format_due_time, format_rough_duration
 from peerkit.logs import escape_unprintable
-
-if TYPE_CHECKING:
-    from gossiper.v1.admin_pb2 import JobView
+lazy from gossiper.v1.admin_pb2 import JobView
 
 _TITLES: Final = ("Role", "Leader", "Last run", "Outcome", "Attempt", "Next run", "Overdue")
 

@@ -1,7 +1,5 @@
 """Computes the tokens of keys. This repeats the encoding of ``antientropy``, which nodetool must not import."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

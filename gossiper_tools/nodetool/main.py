@@ -1,7 +1,5 @@
 """Defines the top-level ``nodetool`` command group and its help, and registers all subcommands."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,12 +1,10 @@
 """The commands that list, read and write the entries of shared maps."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -14,9 +12,7 @@ from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError
 from gossiper_tools.nodetool.members import Member, list_members
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from peerkit.values import decode_value, encode_value
-
-if TYPE_CHECKING:
-    from gossiper_tools.nodetool.connection import NodeClient
+lazy from gossiper_tools.nodetool.connection import NodeClient
 
 #: The prefix of the gossip keys that name the maps of a member. See ``MapAdminService``.
 _MAP_KEY_PREFIX: Final = "OPEN_MAP_"

@@ -1,17 +1,16 @@
 """Interprets the gossip state of each endpoint as a cluster member, for ``status``, ``info`` and other commands."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from gossiper_tools.nodetool.render import LIVENESS_LABELS, address_sort_key, get_enum_name
+lazy from antientropy.v1.admin_pb2 import DescribeReplicaResponse
+lazy from gossiper.v1 import admin_pb2
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # A dataclass would load the module behind a lazy name.
     from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse, RingMember
-    from antientropy.v1.admin_pb2 import DescribeReplicaResponse
     from gossiper.v1.admin_pb2 import EndpointView, GetClusterViewResponse
 
 _STATE_LABELS: Final = {
@@ -192,8 +191,6 @@ def list_filling_stores(members: Sequence[Member]) -> list[tuple[str, str]]:
 
 
 def _build_forgotten_member(entry: RingMember) -> Member:
-    from gossiper.v1 import admin_pb2  # noqa: PLC0415 - importing protobuf would slow down `--help`
-
     liveness = admin_pb2.LIVENESS_ALIVE if entry.alive else admin_pb2.LIVENESS_DOWN
     view = admin_pb2.EndpointView(endpoint=entry.endpoint, liveness=liveness, evidence_age_seconds=-1)
     return Member(view, {"HOST_ID": entry.host_id}, entry)

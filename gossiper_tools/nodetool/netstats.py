@@ -3,11 +3,9 @@
 All counts are cumulative since the node's process started.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -15,10 +13,8 @@ from gossiper_tools.nodetool.options import Options, connect, implied_flag, node
 from gossiper_tools.nodetool.render import format_bytes, format_field, format_table, get_enum_name
 from gossiper_tools.nodetool.ring import format_handoff, handoff_to_json
 from peerkit.logs import escape_unprintable
-
-if TYPE_CHECKING:
-    from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
-    from gossiper.v1.admin_pb2 import GetNodeInfoResponse
+lazy from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
+lazy from gossiper.v1.admin_pb2 import GetNodeInfoResponse
 
 _SERIES_PATTERN: Final = re.compile(r"(\w+)(?:\{(.*)\})?")
 _LABEL_PATTERN: Final = re.compile(r'(\w+)="([^"]*)"')

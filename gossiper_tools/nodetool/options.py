@@ -1,7 +1,5 @@
 """The options that all commands share, and the helpers that connect to a node and print a command's result."""
 
-from __future__ import annotations
-
 import re
 import sys
 import time
@@ -10,17 +8,20 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import click
+lazy from rich.live import Live
+lazy from rich.text import Text
 
 from gossiper_tools.nodetool.cassandra import NodetoolCommand
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, UnreachableError
 from peerkit.cli import credential_options, format_examples, get_credential_options, print_result, seconds
 from peerkit.logs import format_rfc3339
-
-if TYPE_CHECKING:
-    from gossiper_tools.nodetool.connection import NodeClient
+lazy from gossiper_tools.nodetool.connection import NodeClient
+lazy from gossiper_tools.nodetool.discovery import find_member_port
+lazy from peerkit.tls.errors import TlsError
+lazy from peerkit.tls.settings import SecuritySettings
 
 #: The default gossip port of ``kvstore``.
 PORT_DEFAULT: Final = 7000
@@ -35,8 +36,6 @@ _COMMON_OPTIONS_HELP: Final = """
 
 \b
 For --cluster, -h, -p, credentials, --timeout, --output see 'nodetool --help'."""
-
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 
 @dataclass(slots=True)
@@ -61,9 +60,6 @@ class Options:
 
     def watch(self, poll: Callable[[], tuple[Mapping[str, Any], str]]) -> None:
         """Call ``poll`` until Ctrl-C and show its result: redrawn in place on a terminal, otherwise on each change."""
-        from rich.live import Live  # noqa: PLC0415 - slow to import
-        from rich.text import Text  # noqa: PLC0415 - slow to import
-
         content, text = poll()
         last_text = ""
         should_redraw = sys.stdout.isatty() and not self.json
@@ -102,11 +98,6 @@ def connect(options: Options, *, keyspace: str | None = None, must_be_unique: bo
         click.UsageError: ``-h`` and ``-p`` have different ports.
         UnreachableError: A call in the block could not reach the node.
     """
-    from gossiper_tools.nodetool.connection import NodeClient  # noqa: PLC0415 - importing gRPC would slow down `--help`
-    from gossiper_tools.nodetool.discovery import find_member_port  # noqa: PLC0415
-    from peerkit.tls.errors import TlsError  # noqa: PLC0415
-    from peerkit.tls.settings import SecuritySettings  # noqa: PLC0415
-
     security = SecuritySettings(**get_credential_options())
     cluster, (host, port), seconds = options.cluster, options.address, options.timeout_seconds
     port = port or options.port
@@ -155,12 +146,12 @@ def _store_option(ctx: click.Context, param: click.Parameter, value: Any) -> Any
     return value
 
 
-def implied_flag(*names: str) -> Callable[[_F], _F]:
+def implied_flag[F: Callable[..., Any]](*names: str) -> Callable[[F], F]:
     """Return a decorator that accepts a flag of Cassandra's nodetool whose effect always applies here."""
     return click.option(*names, is_flag=True, expose_value=False, hidden=True)
 
 
-def node_options(command: _F, *, hidden: bool = False) -> _F:
+def node_options[F: Callable[..., Any]](command: F, *, hidden: bool = False) -> F:
     """Add the common options to a command. Options given after the command name take precedence."""
     common_kwargs: dict[str, Any] = {"callback": _store_option, "expose_value": False, "hidden": hidden}
     for option in (

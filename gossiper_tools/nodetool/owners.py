@@ -3,8 +3,6 @@
 A placement only names the owners. Its output therefore lacks the fields about quorums and the states of copies.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -25,16 +23,16 @@ from gossiper_tools.nodetool.render import (
 from gossiper_tools.nodetool.repair_report import TOKENS_PER_PARTITION
 from gossiper_tools.nodetool.ring import format_replication_factor, is_complete, list_ring_warnings, ring_state_to_json
 from peerkit.logs import escape_unprintable
+lazy from antientropy.sharding.v1.admin_pb2 import (
+    DescribeRingResponse,
+    GetEndpointsResponse,
+    Partition,
+    PartitionReplica,
+)
+lazy from gossiper_tools.nodetool.connection import NodeClient
 
-if TYPE_CHECKING:
-    from antientropy.sharding.v1.admin_pb2 import (
-        DescribeRingResponse,
-        GetEndpointsResponse,
-        Partition,
-        PartitionReplica,
-    )
+if TYPE_CHECKING:  # A dataclass would load the module behind a lazy name.
     from antientropy.v1.admin_pb2 import DescribePlacementResponse
-    from gossiper_tools.nodetool.connection import NodeClient
 
 _COLUMNS: Final = ("Partition", "First token", "Owners")
 

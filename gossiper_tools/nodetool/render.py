@@ -1,17 +1,14 @@
 """Formats tables, sizes, addresses and JSON, without printing anything or contacting a node."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, TextIO
+from typing import Any, Final, TextIO
+
+lazy from google.protobuf.message import Message
 
 from peerkit.logs import escape_unprintable, format_rfc3339
-
-if TYPE_CHECKING:
-    from google.protobuf.message import Message
 
 _SIZE_UNITS: Final = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
 #: The length at which a faulty node's message is truncated. Real ones must fit, because they end with the advice.

@@ -1,10 +1,8 @@
 """The ``repair_admin`` commands, which manage active and past repairs, the throttle and the repair schedule."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -24,9 +22,7 @@ from gossiper_tools.nodetool.repair_report import (
 from gossiper_tools.progress import format_percent
 from peerkit.cli import format_examples
 from peerkit.logs import escape_unprintable
-
-if TYPE_CHECKING:
-    from antientropy.v1.admin_pb2 import RepairInfo
+lazy from antientropy.v1.admin_pb2 import RepairInfo
 
 HISTORY_LIMIT_DEFAULT: Final = 20
 #: The maximum number of past repairs that a node returns.

@@ -1,7 +1,5 @@
 """The verdict of one ``repair`` command, and the summary, JSON output and exit status that follow from it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -15,7 +13,7 @@ from gossiper_tools.progress import format_percent
 from peerkit.logs import escape_unprintable
 from peerkit.text import format_count
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # A dataclass would load the module behind a lazy name.
     from antientropy.v1.admin_pb2 import FlowPreview, RepairUpdate, TokenRange
 
 #: The length at which keys are truncated in the text output. The JSON output contains the full keys.

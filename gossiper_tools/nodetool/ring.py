@@ -1,11 +1,9 @@
 """Describes the partitions, quorums and handoffs of a sharded store, for the commands that show them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from gossiper_tools.nodetool.render import (
     address_sort_key,
@@ -20,15 +18,13 @@ from gossiper_tools.nodetool.repair_report import SHORT_ID_LENGTH, format_rough_
 from gossiper_tools.progress import format_percent
 from peerkit.logs import escape_unprintable
 from peerkit.text import format_count
-
-if TYPE_CHECKING:
-    from antientropy.sharding.v1.admin_pb2 import (
-        DescribeRingResponse,
-        Handoff,
-        Partition,
-        PartitionReplica,
-        RingMember,
-    )
+lazy from antientropy.sharding.v1.admin_pb2 import (
+    DescribeRingResponse,
+    Handoff,
+    Partition,
+    PartitionReplica,
+    RingMember,
+)
 
 #: The number of runs of consecutive partitions that a message lists.
 _LISTED_RUNS_MAX: Final = 8

@@ -1,7 +1,5 @@
 """The ``status`` command, which shows the state, load and ownership of each member as one node sees them."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -36,7 +34,7 @@ from peerkit.cli import seconds
 from peerkit.logs import escape_unprintable
 from peerkit.port_ranges import collapse_port_ranges
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # A dataclass would load the module behind a lazy name.
     from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
     from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetNodeInfoResponse
 

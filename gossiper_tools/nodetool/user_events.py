@@ -1,7 +1,5 @@
 """The ``event`` command, which sends a user event to the application on each node."""
 
-from __future__ import annotations
-
 import os
 
 import click

@@ -1,7 +1,5 @@
 """The ``why`` command, which explains why an endpoint is up or down. The text comes from the node."""
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Final

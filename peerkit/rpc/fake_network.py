@@ -1,7 +1,5 @@
 """Provides an in-memory network with fault injection for connecting endpoints within one process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import Counter
@@ -16,7 +14,7 @@ Link: TypeAlias = tuple[str, str]
 """One direction of a connection, as (source endpoint, target endpoint)."""
 UnaryHandler: TypeAlias = Callable[[str, bytes, str], bytes | Coroutine[Any, Any, bytes]]
 """A handler for unary calls: (method, request, source endpoint) -> response."""
-StreamHandler: TypeAlias = Callable[[str, AsyncGenerator[bytes, None], str], AsyncGenerator[bytes, None]]
+StreamHandler: TypeAlias = Callable[[str, AsyncGenerator[bytes], str], AsyncGenerator[bytes]]
 """A handler for streaming calls: (method, requests, source endpoint) -> responses."""
 SubscriptionHandler: TypeAlias = Callable[[str, bytes, str, "Subscription"], None]
 """A handler for server-streaming calls: (method, request, source endpoint, subscription) -> None."""
@@ -493,8 +491,8 @@ class MemoryNetwork:
     # -- streams -----------------------------------------------------------------------------------------------------
 
     async def stream(
-        self, source: str, target: str, service: str, method: str, requests: AsyncGenerator[bytes, None]
-    ) -> AsyncGenerator[bytes, None]:
+        self, source: str, target: str, service: str, method: str, requests: AsyncGenerator[bytes]
+    ) -> AsyncGenerator[bytes]:
         """Make a bidirectional streaming call.
 
         Messages arrive in order, and each side sends its next message only after the other has received the previous
@@ -522,7 +520,7 @@ class MemoryNetwork:
         request_pipe, response_pipe = _Pipe(), _Pipe()
         self._calls[response_pipe.put_nowait] = (source, target)
 
-        async def send(messages: AsyncGenerator[bytes, None], pipe: _Pipe, link: Link, *, is_request: bool) -> None:
+        async def send(messages: AsyncGenerator[bytes], pipe: _Pipe, link: Link, *, is_request: bool) -> None:
             try:
                 async with aclosing(messages):
                     index = 0
@@ -568,7 +566,7 @@ class MemoryNetwork:
 class _Pipe(asyncio.Queue[bytes | Exception | None]):
     """A queue for one direction of a stream. An exception or None ends the stream."""
 
-    async def messages(self) -> AsyncGenerator[bytes, None]:
+    async def messages(self) -> AsyncGenerator[bytes]:
         while (item := await self.get()) is not None:
             if isinstance(item, Exception):
                 raise item

@@ -1,7 +1,5 @@
 """Adds the standard gRPC health and reflection services, which load balancers and grpcurl use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,14 +3,12 @@
 import dataclasses
 from collections.abc import Mapping
 from enum import Enum
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
-M = TypeVar("M", bound=Message)
 
-
-def fill_message(message: M, report: object, enum_numbers: Mapping[Any, int]) -> M:
+def fill_message[M: Message](message: M, report: object, enum_numbers: Mapping[Any, int]) -> M:
     """Recursively copy the attributes of ``report`` to the fields of the same name in ``message``.
 
     Args:

@@ -1,7 +1,5 @@
 """Decides where a channel connects, and when a failed call is repeated on a new one. Both kinds of channel use it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Implements :mod:`peerkit.system` for Linux and macOS."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import ipaddress
@@ -19,7 +17,7 @@ from itertools import repeat
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # The package's `import *` would load the module behind a lazy name.
     from asyncio import AbstractEventLoop
     from ssl import SSLContext
     from subprocess import Popen

@@ -1,7 +1,5 @@
 """Implements :mod:`peerkit.system` for Windows. SECURITY.md lists the checks that are missing here."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os
@@ -17,15 +15,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+lazy from cryptography.hazmat.primitives import serialization as _formats
+
+if TYPE_CHECKING:  # The package's `import *` would load the module behind a lazy name.
+    from asyncio import AbstractEventLoop
+    from ssl import SSLContext
+
 if sys.platform == "win32":  # Tools that import every module of a package must work on Linux too.
     import _winapi
     import msvcrt
 
     import psutil
 
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
-    from ssl import SSLContext
 
 assert sys.platform == "win32" or not TYPE_CHECKING  # noqa: S101 - makes mypy skip the rest on Linux
 
@@ -118,11 +119,9 @@ def find_state_home() -> Path | None:
 
 def load_key(context: SSLContext, chain: bytes, key: bytes) -> None:
     """Pass the key through an encrypted temporary file, whose password exists only in memory."""
-    from cryptography.hazmat.primitives import serialization as formats  # noqa: PLC0415 - slow to import
-
     password = os.urandom(32).hex().encode()
-    encrypted_key = formats.load_pem_private_key(key, None).private_bytes(
-        formats.Encoding.PEM, formats.PrivateFormat.PKCS8, formats.BestAvailableEncryption(password)
+    encrypted_key = _formats.load_pem_private_key(key, None).private_bytes(
+        _formats.Encoding.PEM, _formats.PrivateFormat.PKCS8, _formats.BestAvailableEncryption(password)
     )
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
         (path := Path(directory, "key.pem")).write_bytes(encrypted_key + chain)

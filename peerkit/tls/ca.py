@@ -3,8 +3,6 @@
 Anyone who has the CA key, ``ca.key``, can join the cluster. Nodes do not need that file.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import ipaddress
 import os

@@ -8,8 +8,6 @@ holder as ``spiffe://CLUSTER/node/NAME``, ``spiffe://CLUSTER/client/NAME`` or ``
 An optional fourth file is the deny list (see :mod:`peerkit.tls.deny_list`).
 """
 
-from __future__ import annotations
-
 import codecs
 import logging
 import re

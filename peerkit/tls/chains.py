@@ -1,7 +1,5 @@
 """Reads certificates, finds the path from one to a trusted CA, and checks that gRPC can use that path."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from typing import Final

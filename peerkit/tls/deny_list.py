@@ -4,8 +4,6 @@ Each entry is a URI, which denies every certificate with that URI, or a PEM cert
 for its key. ``#`` starts a comment.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

@@ -4,8 +4,6 @@ The cluster, the role and the name come from the certificate's only URI, which i
 of any other form get their cluster and role from the ``tls_roles`` setting (see :func:`parse_roles`).
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import urllib.parse
@@ -14,6 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
+
+lazy from cryptography import x509
+
+lazy from peerkit.tls.chains import PARSE_ERRORS, get_key_id, is_authority
 
 NODE: Final = "node"
 CLIENT: Final = "client"
@@ -115,10 +117,6 @@ def read_identity(der: bytes, roles: RoleMap = ()) -> Identity | None:
 
     If ``roles`` is not empty, only the URIs in it have an identity. The certificate of a CA never has one.
     """
-    from cryptography import x509  # noqa: PLC0415 - slow to import, and validating settings does not need it
-
-    from peerkit.tls.chains import PARSE_ERRORS, get_key_id, is_authority  # noqa: PLC0415
-
     try:
         certificate = x509.load_der_x509_certificate(der)
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

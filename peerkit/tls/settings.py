@@ -7,19 +7,16 @@
 ``plaintext`` is an error while a variable has credentials, because whoever set that variable expects a private cluster.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from peerkit.settings import SettingsError, build_from_environment, find_type_errors, hide_secrets
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import find_role_errors
 from peerkit.tls.secret import derive_key_material, parse_secrets, read_secrets
-
-if TYPE_CHECKING:
-    from peerkit.tls.credentials import Tls
+lazy from peerkit.tls.certificates import CertificateTls
+lazy from peerkit.tls.credentials import SecretTls, Tls, load_user_tls
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,8 +83,6 @@ def load_credentials(settings: SecuritySettings) -> Tls | None:
 
 def _load_choice(settings: SecuritySettings) -> Tls | None:
     # Users of the in-memory transport need no gRPC, and users of a secret need no certificate parser.
-    from peerkit.tls.credentials import SecretTls, load_user_tls  # noqa: PLC0415
-
     if settings.plaintext:
         return None
     if settings.secret is not None:
@@ -98,8 +93,6 @@ def _load_choice(settings: SecuritySettings) -> Tls | None:
         except TlsError as error:
             raise TlsError(f"secret_file: {error}") from None
     if settings.tls is not None:
-        from peerkit.tls.certificates import CertificateTls  # noqa: PLC0415
-
         try:
             return CertificateTls(Path(settings.tls).absolute(), roles=settings.tls_roles)
         except TlsError as error:

@@ -4,8 +4,6 @@ mutmut's own traversal skips decorated functions (including properties), module 
 module applies its operators to all of them. It skips only type annotations and decorator expressions.
 """
 
-from __future__ import annotations
-
 import difflib
 import hashlib
 import re

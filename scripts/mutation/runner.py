@@ -5,8 +5,6 @@ executes. Each mutant then gets a fork that replaces the code of the module's fu
 fastest first. A mutant of code that runs at import time gets a new session instead, which imports the mutated source.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import inspect
@@ -26,7 +24,7 @@ from functools import partial
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import CodeType, FrameType, FunctionType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from unittest import mock
 
 import hypothesis
@@ -47,8 +45,6 @@ _PYTEST_OPTIONS: Final = (
     *("-pno:randomly", "-pno:xdist", "-pno:benchmark", "-pno:cacheprovider"),
 )
 
-_Result = TypeVar("_Result")
-
 
 class BaselineError(Exception):
     """Raised when the tests fail on unmutated code."""
@@ -63,7 +59,7 @@ class _Baseline:
     wall_seconds: float
 
 
-def _run_forked(function: Callable[[], _Result]) -> _Result | signal.Signals:
+def _run_forked[Result](function: Callable[[], Result]) -> Result | signal.Signals:
     """Return the result of ``function`` in a child process, or the signal that terminated the child."""
     with tempfile.TemporaryFile() as channel:
         pid = os.fork()
@@ -86,7 +82,7 @@ def _run_forked(function: Callable[[], _Result]) -> _Result | signal.Signals:
         if os.WIFSIGNALED(status):
             return signal.Signals(os.WTERMSIG(status))
         channel.seek(0)
-        result: _Result = pickle.load(channel)  # noqa: S301 - written by our own child
+        result: Result = pickle.load(channel)  # noqa: S301 - written by our own child
     if isinstance(result, Exception):
         raise result
     return result

@@ -1,7 +1,5 @@
 """Tests that the public classes reject an argument of the wrong type, and name it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the repair service under a placement. ``tests/simulation/ring/`` combines its faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that one repair covers a whole ring, from any node, and that its schedulers share one repair per period."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from random import Random

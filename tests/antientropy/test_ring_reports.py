@@ -1,7 +1,5 @@
 """Tests what a repair of a ring tells its operator, in its updates and in the logs of the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

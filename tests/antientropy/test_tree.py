@@ -1,7 +1,5 @@
 """Tests of the public Merkle tree."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """Runs the programs in docs/algorithms.md."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the guides for maintainers point to code that exists."""
 
-from __future__ import annotations
-
 import re
 from importlib import import_module
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Follows the recipes for Celery and Django with real workers, and runs their examples while workers are replaced."""
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

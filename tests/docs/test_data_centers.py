@@ -1,7 +1,5 @@
 """Runs the code in docs/data-centers.md, and checks its promises and its figures."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Develops, tests and deploys a small project for each web framework, with the recipes of the guides."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import uuid

@@ -1,7 +1,5 @@
 """Runs the verification steps of docs/installation.md. tests/project/test_wheel.py installs the package."""
 
-from __future__ import annotations
-
 import pytest
 from page_runner import OpenPage
 

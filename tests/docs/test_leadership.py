@@ -1,7 +1,5 @@
 """Runs the code in docs/leadership.md."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import sqlite3

@@ -1,7 +1,5 @@
 """Runs the programs in docs/shared-map.md and docs/calls.md."""
 
-from __future__ import annotations
-
 import pytest
 from page_runner import OpenPage
 

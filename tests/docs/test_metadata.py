@@ -1,7 +1,5 @@
 """Runs the programs in docs/metadata.md."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the program in docs/metrics.md."""
 
-from __future__ import annotations
-
 import pytest
 from pages import find_code_blocks
 

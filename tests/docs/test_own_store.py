@@ -1,7 +1,5 @@
 """Runs the recipes in docs/own-store.md and docs/sql-tables.md."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import socket

@@ -1,7 +1,5 @@
 """Runs examples/ring_store.py as real processes with the real nodetool, as docs/repair.md and the README show."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Runs the commands in docs/security.md, and compares their output."""
 
-from __future__ import annotations
-
 import os
 import random
 import shlex

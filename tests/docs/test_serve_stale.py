@@ -1,7 +1,5 @@
 """Runs both SQL examples as real processes, on a database that rejects the row of its peer."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

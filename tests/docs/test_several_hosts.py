@@ -1,7 +1,5 @@
 """Follows the recipe for several hosts in docs/deployment.md, with a loopback address for each host."""
 
-from __future__ import annotations
-
 import os
 import random
 import sys

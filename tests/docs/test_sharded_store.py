@@ -1,7 +1,5 @@
 """Takes examples/sharded_store.py through the steps of its guide, with real processes and SQLite files."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests examples/sqlalchemy_table.py on SQLite and a real PostgreSQL. Tables are written and compared in plain SQL."""
 
-from __future__ import annotations
-
 import runpy
 import sqlite3
 import threading

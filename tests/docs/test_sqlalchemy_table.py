@@ -1,7 +1,5 @@
 """Runs examples/sqlalchemy_table.py as real processes on SQLite, and accesses their databases with plain SQL."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import socket

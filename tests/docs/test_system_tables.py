@@ -1,7 +1,5 @@
 """Tests the system tables and the triggers of the examples, on SQLite and a real PostgreSQL."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import socket

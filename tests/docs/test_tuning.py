@@ -1,7 +1,5 @@
 """Checks the advice of docs/tuning.md in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import product
 from typing import Any

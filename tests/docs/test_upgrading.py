@@ -1,7 +1,5 @@
 """Runs the procedures in docs/upgrading.md."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

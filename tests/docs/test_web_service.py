@@ -1,7 +1,5 @@
 """Runs the programs in docs/in-a-web-service.md, with other ports and a shorter gossip interval."""
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

@@ -1,7 +1,5 @@
 """Tests for ``GossipConfig``: validation, environment variables and the documentation of each setting."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import json

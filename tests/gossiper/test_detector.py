@@ -9,8 +9,6 @@ Akka approximates the normal distribution, which overstates phi in the tail. Aft
 standard deviation of a quarter of the interval, whereas this detector starts with its minimum of 50 ms.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Tests of the heartbeat gaps that the status page draws, using engines in virtual time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

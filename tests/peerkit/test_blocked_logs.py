@@ -1,7 +1,5 @@
 """Tests that real processes exit after SIGTERM if their log is blocked, and that a late reader loses nothing."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

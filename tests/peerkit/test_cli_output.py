@@ -1,7 +1,5 @@
 """The output functions that all commands share."""
 
-from __future__ import annotations
-
 import json
 import math
 import sys

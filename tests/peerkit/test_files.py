@@ -1,7 +1,5 @@
 """Tests for the exclusive file lock. The member's test_forks.py covers a child that outlives its parent."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for log rate limiting, the escaping of untrusted text, and JSON output."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,7 +1,5 @@
 """Tests for counters, gauges and their export to Prometheus."""
 
-from __future__ import annotations
-
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 

@@ -1,7 +1,5 @@
 """Tests for building settings from files: the accepted values, and the reporting of all problems together."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from pathlib import Path

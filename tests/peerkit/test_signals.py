@@ -1,7 +1,5 @@
 """Tests that an exception from a signal handler blocks neither a channel nor the reloading of certificates."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Tests for waiting on a task that must outlive its caller."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

@@ -1,7 +1,5 @@
 """Tests for the spans that a node exports when OpenTelemetry is configured."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the encoding of the values that applications exchange."""
 
-from __future__ import annotations
-
 import math
 import pickle
 

@@ -1,7 +1,5 @@
 """Evaluates every alert rule with ``promtool``, on series that must fire it and on series that must not."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

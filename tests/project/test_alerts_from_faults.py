@@ -3,8 +3,6 @@
 The nodes are complete but run in virtual time, so the rules keep their real delays.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

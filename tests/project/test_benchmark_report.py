@@ -1,7 +1,5 @@
 """Tests that the stored results can be reported, and that an incomplete run publishes nothing."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

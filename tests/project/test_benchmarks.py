@@ -4,8 +4,6 @@ A test that only shows that a benchmark works has the marker ``soak``. CI runs t
 budget or cover ``make digests``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Tests the checks and the recorded figures of the comparison with Cassandra, without starting any node."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """Tests the CI workflow, the installation of the programs that tests need, and the rule that CI skips nothing."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Runs the ``make demo`` command as a user would, but with fewer rows."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

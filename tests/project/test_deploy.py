@@ -1,7 +1,5 @@
 """Checks the commands, options, variables, ports and paths in deploy/ and its guides against the programs."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Checks that the pods of deploy/ work: the store with a secret or with certificates, and the application."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Runs nodes under the conditions of the files in deploy/: the unit's restart rules and a read-only file system."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -3,8 +3,6 @@
 A failure to write the output is reported in the same way, with status 1.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

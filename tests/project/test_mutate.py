@@ -1,7 +1,5 @@
 """Tests for the target table and the mutant generator of `make mutate`."""
 
-from __future__ import annotations
-
 import pytest
 
 from scripts.mutate import ROOT, TARGETS, list_test_files

@@ -1,7 +1,5 @@
 """Tests on Linux the behavior that other platforms need most. ``tests/windows`` has the rest."""
 
-from __future__ import annotations
-
 import errno
 import io
 import socket

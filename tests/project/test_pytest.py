@@ -1,7 +1,5 @@
 """Runs pytest as a new contributor would, in environments that have only what the documentation asks for."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 Only the ports, the intervals and the number of nodes are changed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests that a request runs only on the node that it names, while a host name leads to another node."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

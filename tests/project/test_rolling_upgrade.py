@@ -3,8 +3,6 @@
 The tests follow docs/upgrading.md, with the default timeouts. The output of a failed test shows the step and the logs.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re
@@ -19,7 +17,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from xmlrpc.client import ServerProxy
 
 import pytest
@@ -55,8 +53,6 @@ for line in sys.stdin:
         status = main(line.split())
     print(json.dumps([status, out.getvalue(), err.getvalue()]), flush=True)
 """
-
-N = TypeVar("N", bound=Child)
 
 
 @dataclass(frozen=True)
@@ -119,14 +115,14 @@ def exit_stack() -> Iterator[ExitStack]:
         yield stack
 
 
-def plan_steps(nodes: Sequence[N], old: Release, new: Release) -> Iterator[tuple[N, Release]]:
+def plan_steps[N: Child](nodes: Sequence[N], old: Release, new: Release) -> Iterator[tuple[N, Release]]:
     """Yield each node with the release that it moves to, first for the upgrade and then for the rollback."""
     for release, node in itertools.product((new, old), nodes):
         print(f"{node.name} moves to {release.name}")  # noqa: T201 - shown only when the test fails
         yield node, release
 
 
-def pair_nodetools(nodes: Sequence[N], old: Release, new: Release) -> list[tuple[Release, N]]:
+def pair_nodetools[N: Child](nodes: Sequence[N], old: Release, new: Release) -> list[tuple[Release, N]]:
     """Return each release's nodetool with the first and the last node, which differ whenever the cluster is mixed."""
     return list(itertools.product((old, new), (nodes[0], nodes[-1])))
 

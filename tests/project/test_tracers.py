@@ -1,7 +1,5 @@
 """Runs every kind of gRPC call under OpenTelemetry and Sentry, which wrap all channels and servers of a process."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

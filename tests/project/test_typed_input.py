@@ -1,7 +1,5 @@
 """Files and values as people save or type them give the result of clean ones, or a message that names the cause."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from random import Random

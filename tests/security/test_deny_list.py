@@ -1,7 +1,5 @@
 """Tests that ``deny.txt`` shuts a certificate out on every port, in both directions, and during calls."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Tests certificates from other authorities: chains, key types, SPIFFE ids of other forms, expiry and renewal."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Tests that clients of the HTTP port cannot block the health checks, hold resources or write to the log."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Without a secret, a cluster is private to its user, and cannot listen beyond loopback."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Data files are private whatever the umask, and a directory that ``XDG_STATE_HOME`` names is used or is an error."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

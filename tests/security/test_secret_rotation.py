@@ -1,7 +1,5 @@
 """A list of secrets rotates the secret of a running cluster without downtime."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests that forked worker processes with one certificate all become members."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

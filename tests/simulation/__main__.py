@@ -1,7 +1,5 @@
 """The ``python -m tests.simulation`` command, which runs a range of seeds and prints the result of each."""
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 from collections import Counter, defaultdict

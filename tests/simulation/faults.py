@@ -5,8 +5,6 @@ and then undo it. When the fault phase ends, ``heal`` undoes the active faults o
 core. Faults on the other machines stay in place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Mapping

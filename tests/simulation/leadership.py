@@ -5,8 +5,6 @@ recycles one of seven members every two seconds, or injects faults. In the end, 
 tokens are checked throughout, in ``tenures``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A simulated machine with a clock and a disk, which runs at most one node."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import uuid

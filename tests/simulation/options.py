@@ -4,8 +4,6 @@ The seed determines not only the faults but also their rates. Many seeds omit a 
 that is always present hides bugs that only occur without it (swarm testing, Groce et al., 2012).
 """
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ probes, which make more heartbeats late. No member may be convicted before the l
 reply from it, either to any member or to the probes of each voter. The message rate must return to its idle level.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterator

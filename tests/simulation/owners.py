@@ -1,7 +1,5 @@
 """The ground truth for gossip: everything that each endpoint's owner (the node running there) wrote, by generation."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Mapping

@@ -8,8 +8,6 @@ A process that uses CPU time is busy until that time has passed. Its timers and 
 do on a real event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import heapq
@@ -18,12 +16,9 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from random import Random
-from typing import Any, Final, Self, TypeVar, TypeVarTuple
+from typing import Any, Final, Self
 
 from gossiper.testing.virtual_loop import VirtualEventLoop
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 _PROCESS: Final[contextvars.ContextVar[Process | None]] = contextvars.ContextVar("process", default=None)
 #: The time allowed for a cancelled task to finish. Taking longer is a bug.
@@ -68,11 +63,11 @@ class Process:
         self._context = contextvars.copy_context()
         self._context.run(_PROCESS.set, self)
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
         """Run a coroutine as a task of this process."""
         return asyncio.get_running_loop().create_task(coroutine, name=name, context=self._context.copy())
 
-    async def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine as a task of this process and return its result. Cancelling the caller cancels the task.
 
         Raises:
@@ -158,7 +153,7 @@ class ProcessLoop(VirtualEventLoop):
             task.add_done_callback(lambda done: process.tasks.pop(done, None))
         return task
 
-    def run_in_executor(self, _executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+    def run_in_executor[*Ts, T](self, _executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
         """Schedule a thread job whose virtual duration is determined by the current process."""
         process = _PROCESS.get()
         self.thread_seconds = 0.0 if process is None else process.thread_seconds()
@@ -247,7 +242,7 @@ class ProcessRunner:
         self._runner.close()
         self.loop.close()
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run ``coroutine`` to completion and return its result."""
         return self._runner.run(coroutine)
 

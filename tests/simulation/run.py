@@ -1,7 +1,5 @@
 """The simulation of one seed: a fault phase, after which a subset of the machines is healed and must converge."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -9,8 +9,6 @@ record of which of them run and what they published. It checks these properties:
 3. If only one member is disturbed, as with every odd seed, no healthy member marks another healthy one down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

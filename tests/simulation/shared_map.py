@@ -6,8 +6,6 @@ that it supersedes, and in the end, neither must anybody if that write was saved
 starts in a healthy cluster must know, once it is ready, all that the running workers knew.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import Counter

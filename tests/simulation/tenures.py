@@ -3,8 +3,6 @@
 Everything is observed through the public API, as an application would see it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

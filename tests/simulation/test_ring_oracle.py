@@ -1,7 +1,5 @@
 """Runs a few seeds of the ring's simulation, and shows that it notices when a rule is broken."""
 
-from __future__ import annotations
-
 import gc
 from copy import copy
 from dataclasses import replace

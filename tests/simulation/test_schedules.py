@@ -1,7 +1,5 @@
 """A few random schedules of faults, and proof that their oracle can fail. ``make soak`` runs thousands."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossiper.testing import Crossing, Fault, FaultKind

@@ -1,7 +1,5 @@
 """Shows that the simulation of the shared map notices when a rule is broken."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import AsyncMock
 

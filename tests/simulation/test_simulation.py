@@ -1,7 +1,5 @@
 """Tests that invariants hold for fixed seeds, that runs are deterministic, and that the simulator itself is correct."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The exception that reports a violated invariant."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeAlias
 

@@ -1,7 +1,5 @@
 """The state of one simulation run: its machines, network, ground truth and trace."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """Test helpers that drive a real browser. The ``chromium`` fixture provides its path."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 

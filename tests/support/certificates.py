@@ -1,7 +1,5 @@
 """Test helpers that create a cluster's certificate authority (CA), issue certificates and connect with them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc.aio

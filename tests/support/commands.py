@@ -1,7 +1,5 @@
 """Helpers that run nodetool in the test process. ``run_nodetool`` uses a thread, so the event loop keeps serving."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Damage to the data file of an LMDB store, as a faulty disk would cause it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -5,8 +5,6 @@ Two sessions can run concurrently, over all keys or over a part of a partition, 
 A history is a list of integers, each of which selects one of the enabled steps. Subclass :class:`Rules` to plant a bug.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """An application's database in dicts, for an ``ApplicationRowStore``. A test may replace its methods at any time."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any
 

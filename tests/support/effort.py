@@ -1,7 +1,5 @@
 """The sizes of randomized tests, which try more examples in ``make soak``."""
 
-from __future__ import annotations
-
 import os
 from typing import Any, Final
 

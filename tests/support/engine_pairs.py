@@ -1,7 +1,5 @@
 """Two engines that run single digest exchanges with each other. All messages pass through the codec."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from random import Random

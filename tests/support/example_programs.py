@@ -1,7 +1,5 @@
 """Helpers that run the programs in examples/ as real processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

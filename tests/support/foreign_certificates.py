@@ -1,7 +1,5 @@
 """Creates certificates as other tools do, without using ``peerkit``, and mounts them as Kubernetes does."""
 
-from __future__ import annotations
-
 import datetime as dt
 import ipaddress
 import tempfile

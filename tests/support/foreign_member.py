@@ -6,8 +6,6 @@ It uses only gRPC and stubs of that service. The numbers are those of the duties
 
 # ruff: noqa: N802 - gRPC finds the methods by their names in the service
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

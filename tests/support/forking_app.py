@@ -3,8 +3,6 @@
 Usage: ``python forking_app.py CHILDREN_PER_KIND``
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Compares what the code reads and writes with the frozen samples in ``tests/data/formats``."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Helpers that simulate a full disk with the kernel's file size limit."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Iterator
 from contextlib import contextmanager

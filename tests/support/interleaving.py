@@ -1,7 +1,5 @@
 """Tools that place a concurrent actor at an exact point of an operation: a call to a method of the test's choice."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque

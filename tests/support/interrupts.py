@@ -1,7 +1,5 @@
 """Interrupts calls on the main thread with real signals, whose handler raises an exception."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import signal
@@ -12,9 +10,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
 from types import FrameType
-from typing import TypeVar
-
-T = TypeVar("T")
 
 #: The deadline for something that must happen. Only failing tests reach it.
 _WAIT_SECONDS_MAX = 60.0
@@ -89,7 +84,7 @@ def send_signals() -> Iterator[Interrupter]:
             signal.setitimer(signal.ITIMER_REAL, max(0, timeout_seconds - (time.monotonic() - started_at)) + 1)
 
 
-def call_in_thread(function: Callable[[], T]) -> T:
+def call_in_thread[T](function: Callable[[], T]) -> T:
     """Return the result of ``function`` in a new thread, which fails the test if the main thread has kept a lock."""
     results: list[T] = []
     thread = threading.Thread(target=lambda: results.append(function()), daemon=True)

@@ -1,7 +1,5 @@
 """Long periods that begin with a test. A new job does not run for a period that began over a minute ago."""
 
-from __future__ import annotations
-
 import time
 
 #: An interval of over a day, whose period begins when virtual time does.

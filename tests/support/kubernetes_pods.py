@@ -5,8 +5,6 @@ The arguments, names, probes and certificates all come from the manifests. Only 
 so that each pod has its own loopback address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import os

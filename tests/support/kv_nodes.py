@@ -3,8 +3,6 @@
 An in-process node costs about a twentieth as much as a separate process, but it can only be stopped, not killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -10,14 +10,12 @@
 Every scenario also checks the order of all events, and that no member had an internal error or leaked a task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
 import itertools
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Concatenate, ParamSpec, cast
+from typing import Any, Concatenate, cast
 
 from gossiper import (
     AsyncGossiper,
@@ -43,12 +41,11 @@ from gossiper.engine import NodeEvent
 from gossiper.testing import MemoryCluster, run
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
-P = ParamSpec("P")
 Subject = AsyncGossiper | str
 """A member, or its endpoint."""
 
 
-def cluster_of(
+def cluster_of[**P](
     size: int, *, thread_seconds: float = 0.0, **config: Any
 ) -> Callable[[Callable[Concatenate[Members, P], Awaitable[None]]], Callable[P, None]]:
     """Return a decorator that runs a test on a converged cluster of ``size`` members.

@@ -4,8 +4,6 @@ Run it with ``python -m tests.support.memory_soak``. The first of three nodes co
 exit status is 1 if more than a tenth of them fail, or if a node's memory keeps growing after the first tenth.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import sys

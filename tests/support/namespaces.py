@@ -1,7 +1,5 @@
 """Runs commands in namespaces that have no network but loopback, or a read-only file system."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

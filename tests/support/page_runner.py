@@ -8,8 +8,6 @@ process for each. All other commands run in a shell. The ``open_page`` fixture c
     guide.run("kvstore get", retry=True)
 """
 
-from __future__ import annotations
-
 import io
 import queue
 import re
@@ -23,7 +21,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, redirect_stderr, redirect_stdout
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import pytest
 from pages import assert_output_matches, find_files, find_sessions
@@ -34,8 +32,6 @@ from gossiper_tools.kvstore.cli import main as kvstore
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.nodetool.main import main as nodetool
 
-T = TypeVar("T")
-
 WAIT_SECONDS = 120
 _PROGRAMS: dict[str, Callable[[list[str]], int]] = {
     "gossiper": gossiper,
@@ -44,7 +40,7 @@ _PROGRAMS: dict[str, Callable[[list[str]], int]] = {
 }
 
 
-def _retry(check: Callable[[], T]) -> T:
+def _retry[T](check: Callable[[], T]) -> T:
     """Call ``check`` until its assertions hold, and fail with the last error at the deadline."""
     deadline = time.monotonic() + WAIT_SECONDS
     while True:

@@ -1,7 +1,5 @@
 """Test helpers that read the project's Markdown pages and their code blocks."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

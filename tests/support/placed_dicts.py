@@ -1,7 +1,5 @@
 """Dicts with a repair service under a placement, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Waits for a condition whose check is expensive, such as a request over a new TLS connection."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

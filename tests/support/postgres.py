@@ -1,7 +1,5 @@
 """Runs a temporary PostgreSQL server that listens only on a private Unix socket."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import signal

@@ -1,7 +1,5 @@
 """Bare gRPC channels and ports with the default credentials, for tests that send raw messages or serve fakes."""
 
-from __future__ import annotations
-
 import grpc
 import grpc.aio
 

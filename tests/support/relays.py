@@ -1,7 +1,5 @@
 """Members that use real gRPC on loopback, and a TCP proxy that injects faults between them."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

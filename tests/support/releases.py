@@ -3,8 +3,6 @@
 A tag would not do, because forks and shallow clones often lack it.
 """
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,10 +1,8 @@
 """Dicts with a replicator each, in a cluster in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from antientropy import AsyncReplicator, RepairState, RepairUpdate
 from antientropy.replicator.core.readiness import Copy, Situation, decide
@@ -14,7 +12,6 @@ from gossiper.testing import MemoryCluster, run
 Rows = dict[Any, tuple[int, Any]]
 Scenario = Callable[[MemoryCluster], Awaitable[None]]
 HOUR = 3600.0
-S = TypeVar("S", bound="Store")
 
 
 class Store:
@@ -139,7 +136,7 @@ def list_workers(cluster: MemoryCluster, store: Store) -> list[AsyncGossiper]:
     return [member for member in store.replicators if member in cluster.nodes]
 
 
-def sort_sources(cluster: MemoryCluster, stores: Iterable[S]) -> list[S]:
+def sort_sources[S: "Store"](cluster: MemoryCluster, stores: Iterable[S]) -> list[S]:
     """Return filled stores in the order in which the next member tries them, if its store has no name."""
     untried, ordered = {store.name or store.member.endpoint: store for store in stores}, []
     while isinstance(step := decide(Situation(f"10.0.0.{len(cluster.nodes) + 1}:7000", list(untried)), 0), Copy):

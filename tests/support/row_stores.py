@@ -1,7 +1,5 @@
 """Opens an empty row store of each kind, for the tests that all of them must pass."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

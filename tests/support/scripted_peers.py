@@ -1,7 +1,5 @@
 """One engine among scripted peers, with a manual clock, for testing the individual rules of failure detection."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable

@@ -3,18 +3,13 @@
 If ``TEST_NO_SKIPS`` is set, a test or a module that would be skipped fails instead. ``make soak`` and CI set it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Generator
-from typing import TypeVar
 
 import pytest
 
 from scripts.programs import get_search_path
-
-_Report = TypeVar("_Report", pytest.TestReport, pytest.CollectReport)
 
 os.environ["PATH"] = get_search_path()
 #: Read once, because tests change the environment.
@@ -29,7 +24,7 @@ def find_program(name: str) -> str:
     return path
 
 
-def _fail_if_skipped(report: _Report) -> _Report:
+def _fail_if_skipped[Report: (pytest.TestReport, pytest.CollectReport)](report: Report) -> Report:
     if _ARE_SKIPS_FORBIDDEN and report.skipped and isinstance(report.longrepr, tuple):  # An xfail has no tuple.
         report.outcome = "failed"
         report.longrepr = f"{report.longrepr[2]} (a skip is a failure in `make soak` and CI)"

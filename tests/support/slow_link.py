@@ -4,8 +4,6 @@ Usage: ``python slow_link.py SCENARIO KILOBITS_PER_SECOND``, in a network namesp
 the outcome as JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """A driver with a manual clock for one `ClusterState`, for testing individual rules."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

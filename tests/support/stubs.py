@@ -1,7 +1,5 @@
 """Stubs and handlers for the services that have no ``*_pb2_grpc`` module. They use none of the library's code."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

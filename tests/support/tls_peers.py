@@ -1,7 +1,5 @@
 """Servers that record their requests, every kind of caller, and credentials for both that may be invalid."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import ipaddress

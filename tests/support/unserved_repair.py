@@ -1,7 +1,5 @@
 """A repair admin servicer that implements no methods. Fakes subclass it and override the methods they need."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

@@ -4,8 +4,6 @@ It runs on the last release too, so it may use only the public interface of that
 ``Application`` through XML-RPC, which does not depend on the code under test.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sqlite3

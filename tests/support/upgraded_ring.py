@@ -3,8 +3,6 @@
 The seeds are the first ring. Like ``upgraded_app``, it runs on the last release too.
 """
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Like ``upgraded_app``, it runs on the last release too.
 """
 
-from __future__ import annotations
-
 import runpy
 import sqlite3
 from collections.abc import Sequence

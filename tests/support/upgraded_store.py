@@ -3,8 +3,6 @@
 Workers whose directories have the same parent share a store. Like ``upgraded_app``, it runs on the last release too.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tries on Windows what a developer does first. Paths contain a space and "é", and pipes have a legacy code page."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

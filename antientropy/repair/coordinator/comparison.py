@@ -8,8 +8,6 @@
 3. A replica that does not respond is skipped in all later sessions, so a dead node causes timeouts only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import Sequence

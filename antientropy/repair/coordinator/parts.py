@@ -9,8 +9,6 @@ A node that does not hold a range would have to list all of its rows to compare 
 5. A range that cannot be compared because nodes are down is a fault, even with ``force``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """The steps that a replica adds before and after the comparison, and those of a row store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from concurrent.futures import Future

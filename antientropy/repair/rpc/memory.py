@@ -1,7 +1,5 @@
 """An in-memory repair transport for tests, which serializes messages exactly as the gRPC transport does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager
@@ -24,9 +22,7 @@ def serve(network: MemoryNetwork, endpoint: str, handler: UnaryHandler, service:
             response = await handler.unary(method, _parse_message(methods[method].request_type, data), source)
         return response.SerializeToString()
 
-    async def handle_stream(
-        method: str, requests: AsyncGenerator[bytes, None], source: str
-    ) -> AsyncGenerator[bytes, None]:
+    async def handle_stream(method: str, requests: AsyncGenerator[bytes], source: str) -> AsyncGenerator[bytes]:
         with _translate_errors():
             async with aclosing(_parse_stream(methods[method].request_type, requests)) as messages:
                 if methods[method].kind is MethodKind.REQUEST_STREAM:
@@ -96,10 +92,10 @@ class MemoryConnection:
 
     async def response_stream(
         self, method: str, request: Message, timeout_seconds: float, message_timeout_seconds: float
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         """Send one request and yield the responses."""
 
-        async def requests() -> AsyncGenerator[bytes, None]:
+        async def requests() -> AsyncGenerator[bytes]:
             yield request.SerializeToString()
 
         clock = asyncio.get_running_loop().time
@@ -118,7 +114,7 @@ class MemoryConnection:
         """Send a stream of requests and return the response."""
         message_timeout = asyncio.timeout(message_timeout_seconds)
 
-        async def encode_requests() -> AsyncGenerator[bytes, None]:
+        async def encode_requests() -> AsyncGenerator[bytes]:
             try:
                 async for request in requests:
                     message_timeout.reschedule(asyncio.get_running_loop().time() + message_timeout_seconds)
@@ -135,7 +131,7 @@ class MemoryConnection:
             response = await anext(responses)
         return _parse_message(self._service.methods[method].response_type, response)
 
-    def _stream(self, method: str, requests: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+    def _stream(self, method: str, requests: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
         return self._network.stream(self._source, self._endpoint, self._service.name, method, requests)
 
 
@@ -153,7 +149,7 @@ def _parse_message(message_type: type[Message], data: bytes) -> Message:
         ) from error
 
 
-async def _parse_stream(message_type: type[Message], requests: AsyncIterable[bytes]) -> AsyncGenerator[Message, None]:
+async def _parse_stream(message_type: type[Message], requests: AsyncIterable[bytes]) -> AsyncGenerator[Message]:
     async for data in requests:
         yield _parse_message(message_type, data)
 

@@ -6,8 +6,6 @@ window plus the message that is being read. The transport keeps the window small
 small enough to cross the link in about half a second. Each piece also counts as progress, and renews the lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

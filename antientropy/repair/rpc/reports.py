@@ -1,9 +1,7 @@
 """Converts the options and reports of a repair to the messages of ``admin.proto``."""
 
-from __future__ import annotations
-
 from enum import Enum
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -12,8 +10,6 @@ from antientropy.repair.models import RepairState, UpdateKind
 from antientropy.v1 import admin_pb2 as pb
 from peerkit.rpc.reports import fill_message
 
-MessageT = TypeVar("MessageT", bound=Message)
-
 ENUM_NUMBERS: Final[dict[Enum, int]] = {
     **{mode: pb.RepairMode.Value(f"REPAIR_MODE_{mode.name}") for mode in RepairMode},
     **{state: pb.RepairState.Value(f"REPAIR_STATE_{state.name}") for state in RepairState},
@@ -21,6 +17,6 @@ ENUM_NUMBERS: Final[dict[Enum, int]] = {
 }
 
 
-def encode_report(message: MessageT, report: object) -> MessageT:
+def encode_report[MessageT: Message](message: MessageT, report: object) -> MessageT:
     """Copy the fields of ``report`` into ``message`` by name, skipping None values, and return ``message``."""
     return fill_message(message, report, ENUM_NUMBERS)

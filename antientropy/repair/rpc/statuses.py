@@ -1,7 +1,5 @@
 """Translates the errors of request handlers into gRPC statuses, and logs them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 

@@ -5,8 +5,6 @@ application's own writes are not throttled. Repair does not starve those writes,
 transactions that yield to them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Final

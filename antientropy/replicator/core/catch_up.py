@@ -8,8 +8,6 @@ After such a copy, the store is equal to its source, and the source to all other
 4. The last repair of all stores has completed, and no miss is known. The source may otherwise lack a write.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

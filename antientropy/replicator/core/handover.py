@@ -9,8 +9,6 @@ These rules hold:
    if another store may have crashed. It may then have the last copy of rows for which ``deliver`` has returned.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 #: The limit of rule 1.

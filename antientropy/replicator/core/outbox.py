@@ -14,8 +14,6 @@ rules hold:
 Source: the hinted handoff of DeCandia et al., "Dynamo: Amazon's highly available key-value store" (2007).
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -18,8 +18,6 @@ A rollout stops the old stores once the new ones are ready, so a store that is r
 Times are seconds on one monotonic clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -12,8 +12,6 @@ workers that come and go. These rules hold:
 Times are milliseconds since the Unix epoch. An attempt always gets a later time than the last, whatever the clocks say.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

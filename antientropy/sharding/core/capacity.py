@@ -8,8 +8,6 @@ A change that fits must never be rejected, so every doubt counts in its favor:
 4. A member that gains no partition is not checked, so a change that relieves a full cluster is accepted.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple

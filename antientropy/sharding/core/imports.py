@@ -7,8 +7,6 @@
 An import marks its highest tokens, so a table is recognized even after most of its rows have changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Final
 

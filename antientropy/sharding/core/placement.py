@@ -11,8 +11,6 @@ comparing a partition reads no rows. Riak and Garage use fixed partitions too.
    other members of that rack (Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2018).
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Sequence

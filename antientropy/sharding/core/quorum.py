@@ -23,8 +23,6 @@ While the factor is being lowered, (*) holds for earlier rows only with the prev
 majority of that one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ its current time or the successor of the newest version that a majority has for 
 of clock skew. As a consequence, a version can be ahead of the clock.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 _COUNTER_BITS: Final = 16

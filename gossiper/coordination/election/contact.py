@@ -4,8 +4,6 @@ Liveness alone is not enough. A node that cannot send still receives heartbeats,
 keeps its suspects for ever.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from gossiper.core.interface import CoreInterface

@@ -1,7 +1,5 @@
 """The inputs and outputs that jobs add to those of the membership engine."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,13 +1,13 @@
 """Schedules, which divide the wall clock into periods and limit their retries. Times are Unix times in milliseconds."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import groupby, takewhile, tee
 from typing import ClassVar, Final
+
+lazy from cronsim import CronSim
 
 #: How far the search for a cron period starts before the present. It covers a change of daylight saving time.
 _SHIFT_MS: Final = 3 * 3_600_000
@@ -71,8 +71,6 @@ class CronSchedule:
 
     def _match(self, start: datetime, *, is_reversed: bool) -> Iterator[datetime]:
         """Return the matching readings of a wall clock. Given a time zone, cronsim can loop forever at a change."""
-        from cronsim import CronSim  # noqa: PLC0415 - most members have no cron job
-
         matches = CronSim(self.expression, start.replace(tzinfo=None), reverse=is_reversed)
         return takewhile(lambda match: abs(match.year - start.year) <= _SEARCH_YEARS_MAX, matches)
 

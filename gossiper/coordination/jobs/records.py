@@ -9,8 +9,6 @@ These invariants hold:
 3. A record from too far in the future is ignored, so that a wrong clock does not stop a job for long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple

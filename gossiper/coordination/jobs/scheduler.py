@@ -18,8 +18,6 @@ returned. These invariants hold:
 A job without a schedule runs once per tenure, and again whenever it fails.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

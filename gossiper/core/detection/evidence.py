@@ -4,8 +4,6 @@ Both rules are pure functions. Each of their terms prevents the conviction of a 
 partly reachable.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

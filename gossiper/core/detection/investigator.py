@@ -13,8 +13,6 @@ These invariants hold:
 5. The work is bounded, and every delay grows with the health scores of this node and of the silent member.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from gossiper.core.detection.evidence import VoterEvidence, choose_voters

@@ -7,8 +7,6 @@ reply, and the less this node sends. Time during which this process was paused d
 Source: Dadgar, Phillips and Currey, "Lifeguard: local health awareness for more accurate failure detection" (2018).
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Final

@@ -1,7 +1,5 @@
 """This node's replies when an operator, or a poll before an election, queries its view of liveness."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

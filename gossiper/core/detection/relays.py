@@ -1,7 +1,5 @@
 """Batches the requests for indirect probes, and remembers which peers have reached a member that this node cannot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """How long the monitors wait for a member, measured without the pauses of this process."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from typing import Final

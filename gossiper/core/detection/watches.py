@@ -12,8 +12,6 @@ The detector also learns from each silence after which the member continues. The
 3. A pause that the watcher has come to expect ends the member's probation. Further pauses would keep restarting it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -4,8 +4,6 @@ The last ``REPLAY_WINDOW`` Lamport times of each origin are remembered, and olde
 section 3.4.3.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from gossiper.core.model.messages import UserEvent

@@ -11,8 +11,6 @@ These invariants hold:
 Source: Serf's user events.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import replace
 
@@ -103,7 +101,7 @@ class UserEvents:
         self.replays.record(event)
         return True
 
-    def _spread(self, event: UserEvent, *, source: str = "", hops: int = 0) -> Notify[UserEvent]:
+    def _spread(self, event: UserEvent, *, source: str = "", hops: int = 0) -> Effect:
         """Queue ``event`` for the peers, and return the effect that delivers it to the local application."""
         self._rumours.add_event(event, source=source, hops=hops)
         return Notify(event)

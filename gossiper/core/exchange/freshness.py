@@ -4,8 +4,6 @@ Liveness alone is not enough. A node that cannot send still receives heartbeats,
 considers everything unchanged.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from gossiper.core.model.member import NEVER

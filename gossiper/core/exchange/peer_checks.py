@@ -1,7 +1,5 @@
 """Checks that the sender of a message belongs to this cluster. gossip.proto states the rules for protocol versions."""
 
-from __future__ import annotations
-
 from gossiper.core.model.effects import ReplyReceived, SendFailed
 from gossiper.core.model.messages import PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, Receipt, Sender
 from gossiper.core.state.cluster import ClusterState

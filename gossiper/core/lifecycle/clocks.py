@@ -1,7 +1,5 @@
 """Compares the local clock with those of the nodes that reply during the search for the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

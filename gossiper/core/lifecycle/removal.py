@@ -5,8 +5,6 @@ rule that a node's state is written only by that node. Neither operation blocks,
 heartbeat is already known. (Cassandra's assassinate blocked gossip for 34 s.)
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Final, NamedTuple
 

@@ -6,8 +6,6 @@ from the lowest. When it finds a worker with a lower endpoint that is also start
 finds the cluster or starts it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping

@@ -21,8 +21,6 @@ removed         removed,host_id,exp_ms  removed by an operator
 Source: Cassandra's ``VersionedValue`` and ``Gossiper`` (DEAD_STATES, SILENT_SHUTDOWN_STATES).
 """
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 from types import MappingProxyType

@@ -8,17 +8,13 @@ The events that subscribers receive are defined separately in ``events``, and ar
 Nothing modifies these objects. They are not frozen, because that doubles the time to define and to create them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from gossiper.core.model.events import MembershipEvent
 from gossiper.core.model.messages import EndpointState, Heartbeat, Reply, Request, UserEvent, WatchRequest
 from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED
-
-_Event_co = TypeVar("_Event_co", covariant=True)
 
 # -- events from timers and the network --------------------------------------------------------------------------------
 
@@ -265,10 +261,10 @@ class WakeAt:
 
 
 @dataclass(slots=True)
-class Notify(Generic[_Event_co]):
+class Notify[Kind]:
     """Deliver an event to subscribers."""
 
-    event: _Event_co
+    event: Kind
 
 
 @dataclass(slots=True)

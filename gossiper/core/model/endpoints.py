@@ -3,8 +3,6 @@
 The canonical form is used wherever endpoints are compared, sorted, hashed or sent.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable

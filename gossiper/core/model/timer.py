@@ -1,7 +1,5 @@
 """The time at which a part of the engine needs its next step, even if no event arrives."""
 
-from __future__ import annotations
-
 import math
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The record of probing a live member that may have failed. ``detection.investigator`` fills it in."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

@@ -14,8 +14,6 @@ by persisting and starting a new generation.
 Sources: CASSANDRA-3654 and SWIM's refutation.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

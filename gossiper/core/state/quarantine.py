@@ -8,8 +8,6 @@ could not be removed (CASSANDRA-16213). However, its peers still have its host i
 never gossiped, and never cause an endpoint to be marked alive.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

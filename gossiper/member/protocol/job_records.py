@@ -4,8 +4,6 @@ The file holds the JSON of ``coordination.jobs.records``. It is ``gossip.jobs`` 
 one share a file per cluster name in the directory of their user, and merge their records into it under a lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import urllib.parse

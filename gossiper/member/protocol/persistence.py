@@ -16,8 +16,6 @@ each other after a full cluster restart while no seed is up (CASSANDRA-13851), k
 All file operations block, so callers run them in worker threads. Only one process at a time can own a data directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Decides how long ``start()`` blocks. A peer that is missing or slow must not keep the application from starting."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

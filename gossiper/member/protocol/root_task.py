@@ -21,6 +21,7 @@ from gossiper.member.protocol.startup import choose_endpoint, prepare_start, sup
 from gossiper.member.threads.watchdog import ApplicationWatchdog
 from peerkit.caches import PEER_CACHES
 from peerkit.logs import get_logger
+lazy from gossiper.transport.loopback_names import reject_loopback_name
 
 logger = get_logger("gossiper.member.protocol.runner")
 
@@ -159,8 +160,6 @@ class RootTask:
         """
         runner, config = self._runner, self._runner.config
         if runner.has_real_network and config.advertise is None:
-            from gossiper.transport.loopback_names import reject_loopback_name  # noqa: PLC0415 - as for gRPC
-
             await reject_loopback_name(config.listen, runner.seeds)
         identity = await asyncio.to_thread(runner.files.load_for_start, config.host_id)
         saved_states = await asyncio.to_thread(runner.files.load_peers)

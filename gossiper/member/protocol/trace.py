@@ -7,12 +7,10 @@ These rules hold:
 3. The payload of a broadcast is not shown, because it may be confidential.
 """
 
-from __future__ import annotations
-
 import logging
 import shlex
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from gossiper.core.model.messages import (
     STARTUP_GENERATION,
@@ -30,7 +28,6 @@ from peerkit.logs import TRACE_LOGGER_NAME, escape_unprintable, get_logger
 from peerkit.text import format_count
 
 logger = get_logger(TRACE_LOGGER_NAME)
-T = TypeVar("T")
 
 #: The number of entries of each kind that a message shows, and the number of values that a state shows.
 _ENTRIES_MAX: Final = 5
@@ -95,7 +92,7 @@ def _format_ack(ack: GossipDigestAck) -> list[str]:
     return lines or ["equal versions" if ack.rest_checksum else "equal"]
 
 
-def _format_entries(entries: Sequence[T], format_entry: Callable[[T], str]) -> list[str]:
+def _format_entries[T](entries: Sequence[T], format_entry: Callable[[T], str]) -> list[str]:
     texts = list(map(format_entry, entries[:_ENTRIES_MAX]))
     return texts if len(texts) == len(entries) else [*texts, f"and {len(entries) - len(texts):,} more"]
 

@@ -1,7 +1,5 @@
 """Stops a member at the end of a ``multiprocessing`` child, which may exit without running ``atexit`` handlers."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The watchdog polls several times per timeout and counts polls instead of reading
 paused, polling pauses too, so the pause is not attributed to the application.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

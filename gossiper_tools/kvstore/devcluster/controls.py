@@ -4,8 +4,6 @@ An action is either performed or rejected. A node that is still starting would i
 killed.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -4,8 +4,6 @@ At the end, every row is compared across the replicas. Each step verifies its re
 the check fails.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

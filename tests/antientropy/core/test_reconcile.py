@@ -1,7 +1,5 @@
 """Tests that reconciliation finds exactly the rows that differ, and that the last write wins."""
 
-from __future__ import annotations
-
 import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests the index of an application's rows against a dict, and the encoding of their keys and values."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that sketches are linear, decodable, deterministic and never silently wrong."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Token sets, compared with plain sets of partitions."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Unit tests for the rules that govern watermarks, tombstone purging and stale replicas."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

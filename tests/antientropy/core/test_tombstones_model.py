@@ -9,8 +9,6 @@ Planted bugs show that the model can detect violations. Random histories find th
 handwritten history, which passes under the correct rules.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random

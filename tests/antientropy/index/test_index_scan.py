@@ -1,7 +1,5 @@
 """Tests that an index scan stays correct under concurrent writes and does not pin old LMDB pages."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence

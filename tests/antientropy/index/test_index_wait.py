@@ -1,7 +1,5 @@
 """Tests for repairs that start while a replica is still building its index."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Tests that a replica's index always matches its rows, across writes, rebuilds, failures and restarts."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

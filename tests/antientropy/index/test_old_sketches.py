@@ -3,8 +3,6 @@
 ``tests/project/test_rolling_upgrade.py`` shows that the last release decodes them.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from itertools import count

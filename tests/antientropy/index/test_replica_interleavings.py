@@ -1,7 +1,5 @@
 """Tests in which a second thread acts while a replica builds its index or changes its watermarks."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

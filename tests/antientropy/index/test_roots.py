@@ -1,7 +1,5 @@
 """``Replica.roots`` agrees with a brute-force oracle, and reads rows only when it must."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise

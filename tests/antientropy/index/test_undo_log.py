@@ -1,7 +1,5 @@
 """A snapshot shows the digests of its moment, although it keeps no reader open."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from random import Random

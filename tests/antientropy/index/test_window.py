@@ -1,7 +1,5 @@
 """Tests when the rows that a transfer has collected are stored."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

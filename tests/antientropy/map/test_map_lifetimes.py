@@ -1,7 +1,5 @@
 """A map keeps its values through defaults, through the workers of gunicorn, and through the end of a child."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

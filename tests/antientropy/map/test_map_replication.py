@@ -1,7 +1,5 @@
 """Tests the rules of replication against scripted peers. ``make mutate`` runs these, so they must be fast."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import multiprocessing.pool

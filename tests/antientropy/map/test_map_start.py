@@ -1,7 +1,5 @@
 """Tests of how a shared map starts: what it copies, when its member is ready, and when it warns."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

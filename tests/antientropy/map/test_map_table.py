@@ -1,7 +1,5 @@
 """Tests the invariants of one copy of a map and of its file. ``make mutate`` runs these, so they must be fast."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests of the shared map. ``tests/simulation/shared_map.py`` combines its faults."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import subprocess

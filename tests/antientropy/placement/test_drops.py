@@ -1,7 +1,5 @@
 """Tests of how a repair under a placement ends on each node, in the smallest clusters that show it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import UserDict
 from collections.abc import AsyncIterator, Callable

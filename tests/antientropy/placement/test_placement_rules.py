@@ -1,7 +1,5 @@
 """Tests of the ranges that a placement selects and disputes, without a cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A copy counts only if it is in another store, of the same cluster, that the repair has checked."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import UserDict
 from contextlib import AsyncExitStack

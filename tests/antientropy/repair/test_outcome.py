@@ -1,7 +1,5 @@
 """Tests of the ledger that decides the verdict of a repair, and which ranges are settled."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that rows cross a slow, buffered link, and that heartbeats, pings and gossip survive beside them."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """When the replicator repairs by itself, on dicts in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

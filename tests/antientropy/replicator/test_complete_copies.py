@@ -1,7 +1,5 @@
 """A new store is ready only with all live rows, also if its ``merge`` or its source hides some."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """Every way out of a replicator runs the same handover, and no accepted push is lost in it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

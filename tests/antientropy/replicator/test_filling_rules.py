@@ -1,7 +1,5 @@
 """Tests which workers run the copy of a new store, what they send, and what they report, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests of a store that stops cleanly, and of one that returns, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

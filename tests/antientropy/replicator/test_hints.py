@@ -1,7 +1,5 @@
 """Tests hinted handoff, rejected rows and acknowledged writes. Most run without repairs, which would hide a loss."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

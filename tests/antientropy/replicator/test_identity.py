@@ -1,7 +1,5 @@
 """Members with one store ID, which share a database or have a copy each, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import UserDict
 from functools import partial

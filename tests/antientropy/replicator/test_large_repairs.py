@@ -1,7 +1,5 @@
 """Tests the calls that ``merge`` gets in a large repair, whichever side coordinates, on dicts in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

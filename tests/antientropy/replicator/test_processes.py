@@ -1,7 +1,5 @@
 """The replicator over gRPC: real stores under writers and ``kill -9``, slow functions, and the guide's examples."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

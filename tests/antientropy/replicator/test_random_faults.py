@@ -1,7 +1,5 @@
 """Writers under random faults, on dicts in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import count

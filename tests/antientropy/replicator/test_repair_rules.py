@@ -1,7 +1,5 @@
 """The rules of ``status`` and ``triggers``, on members whose view of the cluster the test dictates."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from contextlib import suppress
@@ -96,7 +94,7 @@ class Member:
         """Return the times from now at which this member starts a repair."""
         times, started_at = [], read_clock()
 
-        async def repair() -> AsyncGenerator[RepairUpdate, None]:
+        async def repair() -> AsyncGenerator[RepairUpdate]:
             times.append(read_clock() - started_at)
             if not isinstance(outcome, RepairRequestError):
                 self.record_attempt(outcome if isinstance(outcome, RepairState) else RepairState.FAILED)
@@ -309,7 +307,7 @@ def test_failure_is_logged_with_its_reason_and_retried_after_the_backoff(
 async def test_repair_whose_store_fails_reports_each_update_and_returns_the_last() -> None:
     updates, reported = [build_update(RepairState.COMPARING), build_update(RepairState.FAILED)], list[RepairUpdate]()
 
-    async def repair() -> AsyncGenerator[RepairUpdate, None]:
+    async def repair() -> AsyncGenerator[RepairUpdate]:
         for update in updates:
             yield update
         raise StoreError("outage")

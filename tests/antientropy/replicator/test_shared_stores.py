@@ -1,7 +1,5 @@
 """Workers that share a store, on dicts in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count, cycle
 from typing import Any

@@ -1,7 +1,5 @@
 """The rules of ``sources`` and ``election``, on a member whose view of the cluster the test dictates."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Coroutine

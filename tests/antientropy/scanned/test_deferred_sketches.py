@@ -1,7 +1,5 @@
 """Tests that the replica of an application's store computes its sketches only when a repair needs them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from unittest.mock import Mock, patch

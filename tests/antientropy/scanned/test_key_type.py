@@ -1,7 +1,5 @@
 """Tests of the rules for the type of a store's keys, without a service."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a repair copies only the rows of its ranges from an application's store, and relies on no others."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import closing, nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the rules of the temporary copy of an application's store, without a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext

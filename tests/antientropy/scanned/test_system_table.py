@@ -1,7 +1,5 @@
 """The identity of a store: its cluster, its ID and the type of its keys."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import UserDict

@@ -1,7 +1,5 @@
 """Tests for the repair admin service: request validation and lossless encoding of responses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager

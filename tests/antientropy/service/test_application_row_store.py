@@ -1,7 +1,5 @@
 """Tests an ``ApplicationRowStore`` under a ``RepairService`` without a gossiper."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 from dict_database import DictDatabase

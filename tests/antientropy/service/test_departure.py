@@ -1,7 +1,5 @@
 """A node of a ring leaves only after its rows are on their owners."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests of the order and the retries of a departure's repairs, with a scripted service in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A replica of a fixed set repairs before it leaves."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A service keeps working in a program whose main thread has ended."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the operator's pause of all automatic repairs."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of how one node keeps, saves and describes the latest pause command."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for automatic repair: the scheduling rules and the running scheduler."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests of the ways in which a repair service is served, over real gRPC, and of its arguments."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

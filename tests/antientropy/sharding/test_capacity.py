@@ -1,7 +1,5 @@
 """Tests of the check that the rows of a decommission, a removal or a higher replication factor fit."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """A roster from a peer is accepted in full or not at all."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

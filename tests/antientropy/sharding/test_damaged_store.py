@@ -1,7 +1,5 @@
 """A node whose store turns out to be damaged."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

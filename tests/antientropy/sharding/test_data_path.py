@@ -1,7 +1,5 @@
 """The promises about reads and writes while the cluster changes, each in one scenario in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Tests when and with which reason requests fail on a node that is stalled or leaving, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

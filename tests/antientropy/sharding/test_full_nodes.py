@@ -1,7 +1,5 @@
 """Tests of handoffs that involve a node whose store is full."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractContextManager
 from unittest.mock import Mock, patch

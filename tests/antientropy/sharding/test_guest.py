@@ -1,7 +1,5 @@
 """Tests the sharded store of an application, in its gossiper and over its database, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """Tests that the store tells copies, moves, removed nodes and replacements apart, which gossip does not."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from typing import Any

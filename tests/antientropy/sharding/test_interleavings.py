@@ -1,7 +1,5 @@
 """Tests in which a second actor intervenes in the middle of a handoff, a read, a write or a decommission."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager

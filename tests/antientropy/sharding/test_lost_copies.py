@@ -4,8 +4,6 @@ Each scenario acknowledges a write on as few nodes as possible, and then takes s
 but it must never miss the write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The promises of ShardedNode, each in one scenario. The store simulation combines them with faults."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

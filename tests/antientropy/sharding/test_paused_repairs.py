@@ -1,7 +1,5 @@
 """Tests of a cluster whose automatic repairs an operator has paused."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

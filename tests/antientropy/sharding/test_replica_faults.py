@@ -1,7 +1,5 @@
 """Requests while replicas are slow, full, down or divergent, and the batching of concurrent requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Tests the marker in the user's state directory, which reveals a backup of a whole data directory."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Stale copies, the advice that they cause, and the rows that can be read after it has been followed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """A row store reports damage to LMDB's own pages that hides intact records."""
 
-from __future__ import annotations
-
 import mmap
 import struct
 from pathlib import Path

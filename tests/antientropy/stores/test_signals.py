@@ -1,7 +1,5 @@
 """Tests that an exception from a signal handler leaves a row store without a false tree or a held lock."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator
 from contextlib import closing

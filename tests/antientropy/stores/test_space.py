@@ -1,7 +1,5 @@
 """Tests of the figures with which an LMDB store reports its free space, and the least space that rows need."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from unittest.mock import Mock, patch

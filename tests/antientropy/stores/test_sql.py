@@ -1,7 +1,5 @@
 """Tests the row store and the system table that create their own tables, on SQLite and a real PostgreSQL."""
 
-from __future__ import annotations
-
 import ast
 import random
 import sqlite3

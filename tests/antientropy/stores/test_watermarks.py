@@ -1,7 +1,5 @@
 """Tests for updating a replica's durable watermarks and for detecting stale replicas."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

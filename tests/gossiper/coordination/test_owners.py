@@ -1,7 +1,5 @@
 """Tests for how keys move between owners when membership changes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Tests for the admin service, called directly on real members in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

@@ -1,7 +1,5 @@
 """Calls every public method with invalid arguments. Each call must fail, name the argument and change nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import inspect

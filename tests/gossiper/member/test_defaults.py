@@ -1,7 +1,5 @@
 """Tests for members that are created from a cluster name, and for the everyday forms of their arguments."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """A member does not start, or warns, if its own host name resolves only to loopback, and a seed names another host."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

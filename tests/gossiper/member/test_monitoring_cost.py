@@ -1,7 +1,5 @@
 """Tests that a readiness probe and a scrape of a healthy cluster do not visit every member."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from gossiper.core.model.messages import Liveness

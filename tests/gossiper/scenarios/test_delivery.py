@@ -1,7 +1,5 @@
 """Tests that nothing is lost silently right after a member has started or right before it stops."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

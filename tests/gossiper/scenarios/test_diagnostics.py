@@ -1,7 +1,5 @@
 """Diagnostics for problems between running members. Each warning is logged once and suggests a fix."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from random import Random

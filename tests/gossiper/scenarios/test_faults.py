@@ -1,7 +1,5 @@
 """Faults of real networks: a single bridge, firewalls, a late sidecar proxy, and a node with different settings."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A member that follows only the comments of ``gossip.proto`` works with real members, over real gRPC."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

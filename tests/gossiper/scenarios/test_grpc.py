@@ -1,7 +1,5 @@
 """Scenarios over real gRPC connections, which outlive address changes: partitions, load balancers and moved nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

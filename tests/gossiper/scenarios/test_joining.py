@@ -1,7 +1,5 @@
 """Joining a cluster: which nodes are rejected, and how peers see a node before it becomes a member."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 

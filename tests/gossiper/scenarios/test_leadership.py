@@ -1,7 +1,5 @@
 """Leadership while members join, stop, crash, stop serving and are partitioned."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Tests that a cluster finds the members of a seed host, whichever ports and host ids they have by then."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

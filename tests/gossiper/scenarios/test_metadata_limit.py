@@ -1,7 +1,5 @@
 """Members whose metadata is full, clusters whose states exceed one message, and keys that come and go."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """A scenario with members that differ in all the ways that the short forms of a digest exchange could depend on."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Final

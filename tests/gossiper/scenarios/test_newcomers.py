@@ -1,7 +1,5 @@
 """Tests for a new node's view of members that died before it started."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Key ownership while members start, crash, stop serving and are partitioned."""
 
-from __future__ import annotations
-
 import asyncio
 
 from members import Members, cluster_of, end_gossip

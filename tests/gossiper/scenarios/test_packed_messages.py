@@ -1,7 +1,5 @@
 """Scenarios in which complete members pack their messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Partitioned, slow and lossy links: which members are convicted, and how the cluster converges afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -1,7 +1,5 @@
 """Process pauses and clock jumps: which members are convicted, and how gossip rounds continue."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

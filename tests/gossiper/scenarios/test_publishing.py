@@ -1,7 +1,5 @@
 """Publishing values, and delivering the changes to watches and subscribers."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A member that only one node has accepted has no monitors, so that node must detect its failure alone."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Restarts and address changes: the generation increases, the host id is kept, and no live member is convicted."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from dataclasses import replace

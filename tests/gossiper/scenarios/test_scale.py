@@ -1,7 +1,5 @@
 """The cost of a member does not grow with the cluster, and failures of many members or of one network are survived."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

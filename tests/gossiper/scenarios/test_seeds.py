@@ -1,7 +1,5 @@
 """Tests for peer discovery at startup, using saved peers, host names, and seeds that fail or change address."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Members that share a host id, because one has moved or is a copy, are ordinary and distinct members."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

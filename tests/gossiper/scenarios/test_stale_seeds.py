@@ -1,7 +1,5 @@
 """Tests that seeds are looked up again while the name server's answer is out of date."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

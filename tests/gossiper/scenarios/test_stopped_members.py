@@ -1,7 +1,5 @@
 """Tests that members which announced their stop cost few calls, and are still found when they return."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the trace against the messages that cross the network, and the setting ``fanout``."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """Scenarios in which the ways to look at a member must agree with each other and with what happened to it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

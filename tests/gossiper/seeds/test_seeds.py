@@ -1,7 +1,5 @@
 """Tests for seeds from a list, a file and DNS (a fake name server on loopback), and for periodic reloading."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import itertools

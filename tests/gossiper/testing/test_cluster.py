@@ -1,7 +1,5 @@
 """Tests for the public test helpers: the in-memory cluster, the pytest fixtures, and their documentation."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """A run of pytest that has not isolated itself still does not join a development server."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The isolation of an application's tests, by ``isolated()`` and by the pytest plugin."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests for what both test clusters offer: partitions, and seeds that outlive the first node."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

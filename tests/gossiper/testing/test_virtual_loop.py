@@ -1,7 +1,5 @@
 """Tests for the virtual-time event loop: time, ordering, threads, errors, and the asyncio internals it relies on."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

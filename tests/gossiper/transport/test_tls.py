@@ -1,7 +1,5 @@
 """Tests for members that authenticate each other with mutual TLS over real connections."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable

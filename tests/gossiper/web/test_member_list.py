@@ -1,7 +1,5 @@
 """Tests that the page's list of members is always current, and describes a member again only after a change."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from unittest import mock

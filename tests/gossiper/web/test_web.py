@@ -1,7 +1,5 @@
 """Tests for a member's web page and for its Prometheus and Kubernetes endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Tests of an embedded member's status page in a real browser: its layout, its event history, leaders and jobs."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests of a member's status page in a real browser, when a proxy, the network or the member's process fails it."""
 
-from __future__ import annotations
-
 import http.client
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for rules 1 and 2 of ``wire.columns``, with columns that no encoder writes. ``test_codec`` covers rule 3."""
 
-from __future__ import annotations
-
 import gzip
 import tracemalloc
 from typing import Any, Final

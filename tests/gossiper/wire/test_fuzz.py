@@ -1,7 +1,5 @@
 """Fuzzes the decoder with mutations of messages that fit a running cluster, and passes what it accepts to an engine."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import Counter

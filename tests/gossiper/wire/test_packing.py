@@ -1,7 +1,5 @@
 """Tests for the packed form of messages."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from random import Random

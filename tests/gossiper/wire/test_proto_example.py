@@ -1,7 +1,5 @@
 """Tests that the example in ``gossip.proto`` is what two engines send, and that its comments suffice to compute it."""
 
-from __future__ import annotations
-
 import re
 import struct
 from functools import reduce

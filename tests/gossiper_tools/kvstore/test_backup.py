@@ -1,7 +1,5 @@
 """``kvstore backup`` and ``kvstore restore``, against real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

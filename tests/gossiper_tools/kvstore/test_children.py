@@ -1,7 +1,5 @@
 """Tests the child processes of local clusters."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable, Iterator

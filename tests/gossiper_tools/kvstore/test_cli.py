@@ -1,7 +1,5 @@
 """Tests of the ``kvstore`` commands that need no node: usage errors, unreachable nodes and input files."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that both clients leave a node that has timed out, although it still accepts connections."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

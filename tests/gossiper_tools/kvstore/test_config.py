@@ -1,7 +1,5 @@
 """Tests of loading and validating a node's settings from a file and from the command line."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from pathlib import Path
 from typing import Any

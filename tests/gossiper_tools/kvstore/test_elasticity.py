@@ -1,7 +1,5 @@
 """Grows, shrinks and kills real processes that share a secret, while clients check every result against an oracle."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Iterator

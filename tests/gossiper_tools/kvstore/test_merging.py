@@ -1,7 +1,5 @@
 """Tests that both clients merge concurrent requests, and that each keeps the outcome that it would have alone."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """Tests that the dashboard and alerts use only metrics that exist, and that the cluster page requires its token."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests of nodetool operations on real nodes: decommission, remove, replace, drain, gossip control and seeds."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

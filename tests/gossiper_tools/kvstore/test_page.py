@@ -1,7 +1,5 @@
 """Tests of the local cluster's web page in a real browser."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

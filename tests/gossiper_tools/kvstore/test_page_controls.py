@@ -3,8 +3,6 @@
 The tests share one cluster, and each leaves all of its nodes running.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import signal

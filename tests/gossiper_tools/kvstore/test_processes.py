@@ -1,7 +1,5 @@
 """Tests of real processes on loopback: crashes, hangs, full disks, signals and the ``kvstore`` commands."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

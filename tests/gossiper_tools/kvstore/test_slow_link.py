@@ -1,7 +1,5 @@
 """Tests that a client tells a slow link from a dead one during a scan."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress

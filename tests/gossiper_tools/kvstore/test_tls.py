@@ -1,7 +1,5 @@
 """Tests of the key-value store with TLS certificates for nodes, clients and operators."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

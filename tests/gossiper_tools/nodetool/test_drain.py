@@ -1,7 +1,5 @@
 """Tests that ``drain`` keeps every quorum while copies are missing, moving or unusable."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from itertools import combinations_with_replacement, product

@@ -1,7 +1,5 @@
 """Tests of the replica summary in ``nodetool info``: rows, tombstones and the time of the last repair."""
 
-from __future__ import annotations
-
 import pytest
 
 from antientropy.v1 import admin_pb2 as pb

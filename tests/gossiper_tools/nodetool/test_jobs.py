@@ -1,7 +1,5 @@
 """Tests of ``nodetool jobs`` and the job gauges, on a real member that has no job itself."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

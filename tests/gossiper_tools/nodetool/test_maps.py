@@ -1,7 +1,5 @@
 """Tests of the commands for shared maps, through a member that does not have the map itself."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

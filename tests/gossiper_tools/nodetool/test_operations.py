@@ -3,8 +3,6 @@
 The method names of the fake (N802) are dictated by the generated gRPC code.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Tests of ``ring``, ``getendpoints`` and nodetool's advice against real repair services that have a placement."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the answers that nodetool gives to an operator's questions, against real nodes over gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Sequence

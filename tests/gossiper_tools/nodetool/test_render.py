@@ -1,7 +1,5 @@
 """Tests of how nodetool formats numbers, addresses, tables and JSON."""
 
-from __future__ import annotations
-
 import io
 import json
 

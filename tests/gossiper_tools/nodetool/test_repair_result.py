@@ -1,7 +1,5 @@
 """Tests that the exit status, the headline and the JSON output of ``nodetool repair`` agree about its result."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the command lines that operators take over from Cassandra: all keyspaces, -pr, and addresses from status."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal
@@ -80,7 +78,7 @@ class ScriptedService(FakeRepairService):
     def __post_init__(self) -> None:
         self.keyspaces = tuple(self.endings)
 
-    async def repair(self, keyspace: str, options: RepairOptions, **_: object) -> AsyncGenerator[RepairUpdate, None]:
+    async def repair(self, keyspace: str, options: RepairOptions, **_: object) -> AsyncGenerator[RepairUpdate]:
         self.calls.append((keyspace,))
         yield replace(STARTING, message=f"Starting {keyspace}")
         ending = self.endings[keyspace] or await asyncio.Future[RepairUpdate]()

@@ -1,7 +1,5 @@
 """Tests of nodetool's help and usage errors. A usage error prints one line and exits with status 2."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

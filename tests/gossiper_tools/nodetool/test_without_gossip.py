@@ -1,7 +1,5 @@
 """Tests of nodetool against the port of a repair service without gossip."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for admission control: malformed messages are rejected, and bursts of large messages are accepted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

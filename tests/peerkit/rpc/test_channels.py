@@ -1,7 +1,5 @@
 """Tests for binding listeners: exclusive ports, host names with several addresses, and error messages."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import resource

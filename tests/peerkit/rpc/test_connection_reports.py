@@ -1,7 +1,5 @@
 """Tests that healthy listeners and connections print nothing, and that a handshake that times out is reported."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Provokes each failure whose text ``classify_failure`` matches, and checks that unknown text proves nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Tests the streams of the in-memory network."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 
 import pytest

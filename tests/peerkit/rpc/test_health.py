@@ -1,7 +1,5 @@
 """Tests for the standard gRPC health and reflection services, which load balancers and grpcurl use."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

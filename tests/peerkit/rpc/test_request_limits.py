@@ -3,8 +3,6 @@
 # The stubs do not allow a dict in place of a nested message.
 # mypy: disable-error-code="arg-type, list-item, misc"
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests where channels connect: host names that only the system knows, new addresses, and servers that are stopping."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

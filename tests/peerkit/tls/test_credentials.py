@@ -1,7 +1,5 @@
 """Tests how certificates are parsed, loaded and reloaded, and which callers a TLS server admits."""
 
-from __future__ import annotations
-
 import logging
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests the credentials of a shared secret and of the user's private secret, without a node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

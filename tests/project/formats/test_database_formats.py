@@ -1,7 +1,5 @@
 """Tests that what an ``ApplicationRowStore`` keeps in an application's database keeps its format."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the values that each node computes by itself, and on which the nodes of a mixed cluster must agree."""
 
-from __future__ import annotations
-
 import numpy as np
 from format_samples import ROWS, check_values
 from state_driver import A, B, C, D, StateDriver, build_tombstone

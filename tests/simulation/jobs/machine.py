@@ -1,7 +1,5 @@
 """A machine whose gossiper runs the periodic job, and reports to the oracle what the application can see."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any, Final

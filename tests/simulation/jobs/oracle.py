@@ -16,8 +16,6 @@ These hold among all members of a connected cluster, and otherwise within each p
 During deployments, which involve no fault, two members never lead at the same time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """The scenario and the job of a run, which are derived from its seed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 from random import Random

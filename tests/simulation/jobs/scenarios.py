@@ -1,7 +1,5 @@
 """The scenarios of a run with ``--schedules``. Each family adds its own invariants to those of ``oracle``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager

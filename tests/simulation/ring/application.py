@@ -1,7 +1,5 @@
 """The application of a simulated ring: its writes, its three functions, and their faults."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable

@@ -7,8 +7,6 @@ These seeds have one more invariant:
 ====================  ==============================================================================================
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Final

@@ -1,7 +1,5 @@
 """Starts the nodes of a simulated ring, and lets them join, leave, crash and lose their connections."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

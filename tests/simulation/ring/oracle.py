@@ -20,8 +20,6 @@
 A key whose newest version has been lost with a disk must converge on the newest version that is left.
 """
 
-from __future__ import annotations
-
 from antientropy import RepairMode, RepairUpdate
 from tests.simulation.ring.records import PARTITIONS, Node, Repair, Row
 from tests.simulation.ring.world import World

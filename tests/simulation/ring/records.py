@@ -1,7 +1,5 @@
 """Records the nodes and repairs of a simulated ring, from their stores and from the network."""
 
-from __future__ import annotations
-
 import math
 from collections import UserDict
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Starts and cancels the repairs of a simulated ring, and passes their results to the oracle."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
@@ -18,7 +16,7 @@ from tests.simulation.ring.world import World, get_time
 #: This limits the CPU time of a seed.
 _CONCURRENT_REPAIRS_MAX: Final = 3
 
-_Updates = AsyncGenerator[RepairUpdate, None]
+_Updates = AsyncGenerator[RepairUpdate]
 
 
 def observe_repairs(service: RepairService, observe: Callable[[RepairOptions, _Updates], _Updates]) -> None:

@@ -1,7 +1,5 @@
 """Runs one seed of a simulated ring: first the faults, and then the convergence."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

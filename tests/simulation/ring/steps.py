@@ -1,7 +1,5 @@
 """Follows the steps of the repairs in a simulated ring, and finds the repair behind each call."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 from dataclasses import dataclass

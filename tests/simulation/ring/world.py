@@ -1,7 +1,5 @@
 """The state that all parts of a simulated ring share: the machines, the ring, the random numbers and the trace."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine

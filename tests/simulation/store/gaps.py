@@ -13,8 +13,6 @@ gap_confirmed
     A repair confirms to a peer only the partitions that the peer has reported as equal, or that were in a session.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
@@ -196,7 +194,7 @@ def _observe_participants(report: Report, scopes: Mapping[int, Scope | None]) ->
     async def handle_request_stream(
         service: PeerService, method: str, requests: AsyncIterator[Any], caller: str
     ) -> Any:
-        async def receive() -> AsyncGenerator[Any, None]:
+        async def receive() -> AsyncGenerator[Any]:
             async for request in requests:
                 enter_scope(request, caller)
                 yield request

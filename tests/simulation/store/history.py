@@ -4,8 +4,6 @@ The search is that of Wing and Gong ("Testing and Verifying Concurrent Objects",
 ("Testing for Linearizability", 2017). Every put and every update has a unique value, and a delete is a write of None.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -12,8 +12,6 @@ not_restored
     A damaged row gets its content back without an operator, if another complete replica has it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The settings of a seed whose clients update keys, and the hook by which the oracle learns of the ballots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests the progress that a repair reports."""
 
-from __future__ import annotations
-
 from antientropy.repair.coordinator.progress import RepairProgress
 
 

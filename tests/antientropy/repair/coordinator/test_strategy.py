@@ -1,7 +1,5 @@
 """Tests of ``RepairOptions.strategy``, and of the levels that a descent reports."""
 
-from __future__ import annotations
-
 import pytest
 from repair_cluster import memory_cluster, run_repair
 

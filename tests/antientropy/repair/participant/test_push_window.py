@@ -1,7 +1,5 @@
 """Tests what happens to the rows that the receiver of a Push call has collected when the stream ends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any

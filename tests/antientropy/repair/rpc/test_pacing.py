@@ -1,7 +1,5 @@
 """Tests, in virtual time, that streams adapt their pieces to the link, and that progress counts as liveness."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

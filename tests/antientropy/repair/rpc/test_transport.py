@@ -1,7 +1,5 @@
 """Tests that the gRPC and in-memory transports behave alike, and that the in-memory one injects faults."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
@@ -59,7 +57,7 @@ class EchoHandler:
             return pb.MeasureResponse(first_keys=[request.tokens])
         return pb.HeartbeatResponse()
 
-    async def response_stream(self, method: str, request: Message, caller: str) -> AsyncGenerator[Message, None]:
+    async def response_stream(self, method: str, request: Message, caller: str) -> AsyncGenerator[Message]:
         assert isinstance(request, pb.FetchRequest)
         try:
             for number in range(self.chunks):

@@ -1,7 +1,5 @@
 """Tests the limits of the outbox, which a cluster reaches only after minutes or with megabytes of rows."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests, as tables, which copies are complete and what a store that is not filled does next."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 from typing import Any

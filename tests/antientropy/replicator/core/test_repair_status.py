@@ -1,7 +1,5 @@
 """The status that the replicas of an application's store gossip."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Tests of the decisions about a stop and about catching up, as tables."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

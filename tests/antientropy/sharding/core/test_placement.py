@@ -1,7 +1,5 @@
 """Properties of the assignment of partitions to members."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

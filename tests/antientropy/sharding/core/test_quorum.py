@@ -1,7 +1,5 @@
 """The sizes of quorums, checked against the overlap that they exist for. The cluster's tests cover rules 1, 4 and 5."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """The rules of the roster and of handoff, one at a time. The store simulation tests them in combination."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the rules by which one node claims, keeps and names a role, with an interval of 2 s."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the voters, the answers and the requests of a poll, with an interval of 2 s."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -1,7 +1,5 @@
 """The periods of a cron job around changes of the clock, compared with a cron that wakes up every minute."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise, takewhile
 from zoneinfo import ZoneInfo

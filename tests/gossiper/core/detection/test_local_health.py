@@ -1,7 +1,5 @@
 """Tests for the local health score and the record of pauses."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that clusters with monitors detect failures, and that a faulty link or observer convicts no healthy member."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests for the numbered invariants of `investigator`, on one engine among scripted peers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests for arrival windows, and for phi against SciPy, Cassandra and tabulated values."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import tracemalloc

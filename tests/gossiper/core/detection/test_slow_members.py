@@ -1,7 +1,5 @@
 """Tests that a member which reports that it is slow gets more time from all of its peers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

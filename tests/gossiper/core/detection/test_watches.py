@@ -1,7 +1,5 @@
 """Tests for the heartbeat streams."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for keys that change too often to be pushed."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

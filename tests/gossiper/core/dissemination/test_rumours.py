@@ -1,7 +1,5 @@
 """Tests for changes that are pushed to other members immediately, and for their tombstones."""
 
-from __future__ import annotations
-
 import pytest
 from engine_cluster import Cluster, make_converged_cluster
 

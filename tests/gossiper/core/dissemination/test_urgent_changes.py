@@ -1,7 +1,5 @@
 """Tests for the values that an urgent rumour carries."""
 
-from __future__ import annotations
-
 import pytest
 from engine_cluster import Cluster, make_monitored_cluster
 

@@ -1,7 +1,5 @@
 """Tests for user events, first on engines in virtual time and then through the public API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

@@ -3,8 +3,6 @@
 The oracle is `merge` and `is_conflict`. It sees both tables in full, and knows nothing of forms, checksums or pages.
 """
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass, replace
 from typing import Final

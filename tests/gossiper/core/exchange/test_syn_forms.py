@@ -1,7 +1,5 @@
 """Tests for the table of forms and the numbered rules in ``exchange.digests``, with whole exchanges."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

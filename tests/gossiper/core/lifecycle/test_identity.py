@@ -1,7 +1,5 @@
 """Engine-level tests for member statuses, and for leaving, removal and replacement."""
 
-from __future__ import annotations
-
 import pytest
 from engine_cluster import WALL, Cluster, make_converged_cluster
 

@@ -1,7 +1,5 @@
 """Tests that real scenarios reach every row of the lifecycle's ``TRANSITIONS``, and what each phase allows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

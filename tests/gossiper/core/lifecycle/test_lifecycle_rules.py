@@ -1,7 +1,5 @@
 """Tests for the conditions and the waits of each phase of the local node, with an interval of 2 s."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

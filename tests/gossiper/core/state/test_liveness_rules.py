@@ -1,7 +1,5 @@
 """Tests for the rules of the liveness table, without a failure detector and with an interval of 2 s."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that ``TRANSITIONS`` has no unused row, and that no other module changes the liveness of a member."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Callable
 from dataclasses import fields

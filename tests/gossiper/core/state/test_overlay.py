@@ -1,7 +1,5 @@
 """Tests that the overlay follows its rings, and that it is a sparse graph with short paths."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from statistics import median

@@ -4,8 +4,6 @@ The owner is a real ``ClusterState`` that publishes, deletes, ticks and restarts
 several of its versions. Observers receive these messages in any order, with losses and duplicates.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for each clause of the rules in `ClusterState`: merge, tombstones, rejection, identity, expiry, liveness."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """Tests of how a member starts and stops what is attached to it."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

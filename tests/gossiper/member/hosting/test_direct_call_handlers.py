@@ -1,7 +1,5 @@
 """Tests of where and for how long the handlers of direct calls run, and of which members are called."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable

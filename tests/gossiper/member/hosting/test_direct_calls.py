@@ -1,7 +1,5 @@
 """Tests of direct calls, in virtual time and over real gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

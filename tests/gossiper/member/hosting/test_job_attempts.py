@@ -1,7 +1,5 @@
 """Tests for the attempts of jobs: their records, delays, timeouts, guards and schedules."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

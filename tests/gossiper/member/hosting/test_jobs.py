@@ -1,7 +1,5 @@
 """Tests for the jobs that run on a leader, and for event callbacks."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

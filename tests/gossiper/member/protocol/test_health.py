@@ -1,7 +1,5 @@
 """Tests that each source of a member's health clears only its own reason, and what it reports once it has left."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Tests that explanations and the status page ask each peer directly, and name the peers that do not reply."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for a member's data files: durability, corruption detection and exclusive ownership."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

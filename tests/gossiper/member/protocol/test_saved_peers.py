@@ -1,7 +1,5 @@
 """Tests for saved peers, which are known only from disk: startup, replacement, removal and expiry."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for a member embedded in an application's process: event loops, threads, forks and shared gRPC services."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import dataclasses

@@ -1,7 +1,5 @@
 """Tests for an application that forks children which do not use its member."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

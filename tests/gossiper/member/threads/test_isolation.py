@@ -1,7 +1,5 @@
 """Tests that the application cannot block the protocol thread through anything that the two share."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
