@@ -17,7 +17,6 @@ from cryptography import x509
 from kubernetes_pods import APPLICATION
 from pages import ROOT, find_code_blocks, read_page
 
-import gossiper_tools.kvstore.serve
 from gossiper import GossipConfig, Gossiper
 from gossiper.core.model.endpoints import parse_endpoint
 from gossiper.seeds import parse_entries
@@ -63,7 +62,7 @@ def assert_uses_secret(config: GossipConfig | KvStoreConfig, secret_file: Path) 
 def parse_serve_command(argv: list[str], monkeypatch: pytest.MonkeyPatch) -> KvStoreConfig:
     """Return the configuration that a ``kvstore serve`` command line produces."""
     configs: list[KvStoreConfig] = []
-    monkeypatch.setattr(gossiper_tools.kvstore.serve, "run_node", lambda config, **_: configs.append(config))
+    monkeypatch.setattr("gossiper_tools.kvstore.cli.run_node", lambda config, **_: configs.append(config))
     monkeypatch.setattr(cli, "configure_logging", lambda *_: None)
     program, *arguments = argv
     assert (program, cli.main(arguments)) == ("kvstore", 0)

@@ -265,7 +265,7 @@ def test_empty_replacement_is_repaired_without_waiting_for_the_period(replaced: 
         endpoints = list(ENDPOINTS.values())[:3]
         nodes = [await start_node(number, [("city", 1, "Paris")], number) for number in range(3)]
         await asyncio.sleep(150)
-        assert all(each.repaired_at for each in await nodes[1][1].summarize("kv", ask_peers=True))
+        assert all(each.repaired_at for each in await nodes[1][1]._engine.summarize("kv", ask_peers=True))
         await cluster.stop(nodes[replaced][0])
         nodes[replaced] = await start_node(replaced, rows := list[Any](), 9)
         await cluster.converged()
@@ -273,7 +273,7 @@ def test_empty_replacement_is_repaired_without_waiting_for_the_period(replaced: 
             assert rows or not any(each.repaired_at for each in await service._engine.summarize("kv", ask_peers=True))
         await asyncio.sleep(125 if replaced == 0 else 35)  # A scheduler that has just started waits for its peers.
         assert rows == [("city", 1, "Paris")]
-        assert all(each.repaired_at for each in await nodes[1][1].summarize("kv", ask_peers=True))
+        assert all(each.repaired_at for each in await nodes[1][1]._engine.summarize("kv", ask_peers=True))
 
 
 @pytest.mark.parametrize("kind", ["row store", "application"])

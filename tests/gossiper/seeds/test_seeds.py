@@ -430,7 +430,7 @@ async def test_internal_error_affects_only_one_source(
     async def raise_eof(*_: object) -> list[str]:
         raise EOFError
 
-    monkeypatch.setattr(dns_records, "look_up", raise_eof)
+    monkeypatch.setattr("gossiper.seeds.look_up", raise_eof)
     result = await make_seeds(A, "dns:app:7000").reload()
     assert (result.seeds, result.errors) == ((A,), ("dns:app:7000: EOFError",))
     assert "internal_error seeds=dns:app:7000" in caplog.text

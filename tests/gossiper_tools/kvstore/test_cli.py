@@ -349,7 +349,7 @@ def test_load_names_the_command_for_a_backup(tmp_path: Path) -> None:
 
 
 def test_serve_splits_list_options_at_commas(run: Run, tmp_path: Path) -> None:
-    with patch("gossiper_tools.kvstore.serve.run_node") as run_node, patch(f"{main.__module__}.configure_logging"):
+    with patch("gossiper_tools.kvstore.cli.run_node") as run_node, patch(f"{main.__module__}.configure_logging"):
         result = run("serve", f"--data-dir={tmp_path}", "--web-hosts=a.example,b.example", "--web-hosts=c.example")
     assert (result.status, result.err) == (0, "")
     assert run_node.call_args.args[0].web_hosts == ("a.example", "b.example", "c.example")
