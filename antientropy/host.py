@@ -79,11 +79,11 @@ def admit(
     environment.leave_steps.extend(filter(None, [hand_off]))
 
 
-def create_transport(gossiper: AsyncGossiper | Gossiper) -> PeerTransport:
-    """Return a transport on the network of a member, which is in memory in a simulation."""
+def create_transport(gossiper: AsyncGossiper | Gossiper, endpoint: str) -> PeerTransport:
+    """Return a transport on the network of a member. In a simulation, its calls come from ``endpoint``."""
     if (network := gossiper.environment.memory_network) is None:
         return GrpcPeerTransport(gossiper.credentials)
-    return memory.MemoryPeerTransport(network, gossiper.config.listen)
+    return memory.MemoryPeerTransport(network, endpoint)
 
 
 class Host:
@@ -129,10 +129,10 @@ class Host:
 
     # --- the steps, for a guest that decides when its engine starts ---
 
-    def open(self) -> None:
-        """Prepare the engine for one start, on the network of the member."""
+    def open(self, endpoint: str) -> None:
+        """Prepare the engine for one start, on the network of the member. Only a simulation uses ``endpoint``."""
         is_simulated = self._gossiper.environment.memory_network is not None
-        self.engine.open(create_transport(self._gossiper) if is_simulated else None)
+        self.engine.open(create_transport(self._gossiper, endpoint) if is_simulated else None)
 
     def register(self, server: grpc.aio.Server, is_ready: Callable[[], bool]) -> None:
         """Add the RPCs to the member's server. Those of operators are rejected unless ``is_ready`` returns True."""
@@ -173,15 +173,13 @@ class Host:
             hand_off = FixedDeparture(self.engine, self._gossiper).hand_off
         admit(self._gossiper, guest, self._run, add_services=self._open_port, hand_off=hand_off)
 
-    def _reopen(self, seed: str | None) -> None:
-        self.engine.random.seed(
-            seed
-        )  # Workers that were forked from one process must not share the IDs of their scans.
-        self.open()
+    def _reopen(self, endpoint: str, seed: str | None) -> None:
+        self.engine.random.seed(seed)  # Forked workers must not share the IDs of their scans.
+        self.open(endpoint)
         self._departure = Departure(self.engine)
 
     def _open_port(self, server: grpc.aio.Server) -> None:
-        self._reopen(None)
+        self._reopen("", None)
         self.register(server, lambda: self.engine.is_started)
 
     async def _hand_off(self) -> str:
@@ -191,7 +189,7 @@ class Host:
     async def _run(self, member: AsyncGossiper) -> AsyncIterator[None]:
         async with self.share(member):
             if member.environment.memory_network is not None:
-                self._reopen(f"{member.config.random_seed}/{member.endpoint}/{member.generation}")
+                self._reopen(member.endpoint, f"{member.config.random_seed}/{member.endpoint}/{member.generation}")
             self.serve()
             await self.engine.start()
             try:

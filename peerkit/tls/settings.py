@@ -82,7 +82,6 @@ def load_credentials(settings: SecuritySettings) -> Tls | None:
 
 
 def _load_choice(settings: SecuritySettings) -> Tls | None:
-    # Users of the in-memory transport need no gRPC, and users of a secret need no certificate parser.
     if settings.plaintext:
         return None
     if settings.secret is not None:

@@ -28,7 +28,10 @@ from peerkit.tls.secret import generate_secret, read_secrets
 def test_failed_lazy_import_shows_its_cause(package: str, name: str) -> None:
     code = f"import os, {package}; del os.O_NOFOLLOW; from {package} import {name}"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=60)
-    assert "O_NOFOLLOW" in result.stderr.splitlines()[-1]
+    *_, error = (
+        line for line in result.stderr.splitlines() if not line.startswith("lazy import of")
+    )  # Those are notes.
+    assert "O_NOFOLLOW" in error
 
 
 def test_output_with_a_legacy_encoding_is_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
