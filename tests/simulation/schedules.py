@@ -37,8 +37,8 @@ SIZES: Final = (3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 10)
 FAULT_SECONDS: Final = {"monitors": 30.0, "heartbeats": 40.0}
 #: The time in which a healed cluster must come to rest: the longest probation of 120 intervals, and one more minute.
 RECOVERY_SECONDS_MAX: Final = 180.0
-#: How long the rest must last. An idle member starts an exchange in every fifth interval.
-REST_SECONDS: Final = 12.0
+#: How long the rest must last. An idle member starts an exchange in every 25th interval, or more often.
+REST_SECONDS: Final = 30.0
 #: One schedule in ten demands a longer rest, to find views that flap slowly.
 LONG_REST_SECONDS: Final = 60.0
 #: The starts that may fail in a row. Each one searches for 30 s, so the last ones happen after healing.
