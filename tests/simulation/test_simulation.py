@@ -151,7 +151,9 @@ def test_starved_members_are_not_convicted_and_return_to_idle(seed: int) -> None
 
 
 @pytest.mark.slow
-def test_starved_member_may_be_convicted_once_each_voter_has_probed_for_the_longest_timeout() -> None:
+def test_starved_member_may_be_convicted_once_each_voter_has_probed_for_the_longest_timeout(monkeypatch) -> None:
+    # This rare case needs the load of members that ignore the checksums in heartbeats, as those of 0.5.0 do.
+    monkeypatch.setattr("gossiper.core.exchange.rounds.ExchangeSchedule.record_checksum", lambda *_: None)
     counts = assert_no_violation(Options(seed=2100031, overload=True))
     assert counts["convictions after the longest timeout of each voter"]
 
