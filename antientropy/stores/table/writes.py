@@ -33,6 +33,8 @@ class Transaction:
     index: RowIndex
     is_copy: bool
     """Whether other replicas have stored the rows, as in a repair."""
+    checksum: int = 0
+    """The checksum of ``index``."""
     changes: dict[bytes, Change] = field(default_factory=dict)
     rows: dict[bytes, Row] = field(default_factory=dict)
     metadata: dict[str, bytes] = field(default_factory=dict)
@@ -66,6 +68,10 @@ class Transaction:
         """Add a metadata entry to store."""
         self.metadata[name] = value
 
+    def compute_checksum(self, changes: Iterable[Change]) -> int:
+        """Return the checksum of the table after ``changes``."""
+        return reduce(xor, map(get_fingerprint, chain.from_iterable(changes)), self.checksum)
+
 
 class Writer:
     """Runs the transactions of one table. The caller holds the write lock, and calls :meth:`settle` after an error."""
@@ -89,7 +95,7 @@ class Writer:
         except RowRejectedError:
             transaction.is_rejected = True
             raise
-        self._finish([*transaction.changes.values()])
+        self._finish(transaction, [*transaction.changes.values()])
         if table.suspects or table.rescued:
             table.clear(transaction.changes)
         if rows:
@@ -116,7 +122,7 @@ class Writer:
         pairs = [(get_fingerprint(old), get_fingerprint(new)) for old, new in changes.values()]
         self._database.announce_commit(number, table.checksum, pairs)
         table.start_write({key: found[key] for key, old in old_records.items() if old and is_found(found, key, old)})
-        self._unsettled = transaction
+        transaction.checksum, self._unsettled = table.checksum, transaction
 
     def _verify(self, transaction: Transaction) -> None:
         """Raise ``RowRejectedError`` unless the table has exactly the rows that were saved."""
@@ -153,8 +159,8 @@ class Writer:
             transaction.is_rejected = True
             saved = self._undo(transaction, found)
         if 0 < len(saved) < len(transaction.changes):  # A start counts only a commit whose changes are all there.
-            self._database.announce_commit(number, self._compute_checksum(saved), [])
-        self._finish(saved)
+            self._database.announce_commit(number, transaction.compute_checksum(saved), [])
+        self._finish(transaction, saved)
         return saved
 
     def _find_saved(self, transaction: Transaction, found: Found) -> list[Change] | None:
@@ -201,10 +207,8 @@ class Writer:
                 return [change for key, change in transaction.changes.items() if is_found(left, key, change[1])]
         return []
 
-    def _compute_checksum(self, changes: Iterable[Change]) -> int:
-        return reduce(xor, map(get_fingerprint, chain.from_iterable(changes)), self.table.checksum)
-
-    def _finish(self, changes: Sequence[Change]) -> None:
-        index = self.table.index.replace([old for old, _ in changes if old], [new for _, new in changes if new])
-        self.table.finish_write(index, self._compute_checksum(changes))
+    def _finish(self, transaction: Transaction, changes: Sequence[Change]) -> None:
+        """Install ``changes``. This is idempotent, because a signal can interrupt it."""
+        index = transaction.index.replace([old for old, _ in changes if old], [new for _, new in changes if new])
+        self.table.finish_write(index, transaction.compute_checksum(changes))
         self._unsettled = None

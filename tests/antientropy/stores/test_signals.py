@@ -23,6 +23,7 @@ from antientropy.core.tombstones import WRITE_FENCE_KEY, decode_versions, encode
 from antientropy.index import replica as indexed
 from antientropy.index.replica import Replica
 from antientropy.stores.lmdb import LmdbTransaction
+from antientropy.stores.table.state import Table
 
 FULL = TokenRange.full()
 
@@ -168,3 +169,25 @@ def test_failed_write_keeps_the_index(tmp_path: Path) -> None:
         with pytest.raises(StoreError):
             store.apply(make_rows(2_000, value=bytes(1_000)))
         assert replica.is_ready
+
+
+def test_write_that_is_interrupted_after_its_index_is_installed_counts_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    finish_write = Table.finish_write
+
+    def finish_and_interrupt(*arguments) -> None:
+        monkeypatch.undo()
+        finish_write(*arguments)
+        raise KeyboardInterrupt
+
+    with open_store("application", tmp_path) as store, Replica(store, tree_depth=1) as replica:
+        store.apply([make_row(3)])
+        monkeypatch.setattr(Table, "finish_write", finish_and_interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            store.apply([make_row(6)])
+        assert store.row_count == 2
+        check_store(store, replica)
+        store.close()
+        store.claim("cluster")  # The next use compares the table with the stored checksum.
+        assert store.row_count == 2
