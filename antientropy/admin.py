@@ -23,6 +23,7 @@ from antientropy.errors import (
     UnknownKeyspaceError,
 )
 from antientropy.limits import HISTORY_REPAIRS_MAX, KEYSPACE_BYTES_MAX, REPAIR_SECONDS_MAX, REPLICAS_MAX
+from antientropy.placement.membership import Placement
 from antientropy.repair.coordinator.parts import create_part_encoder
 from antientropy.repair.models import (
     RangeSummary,
@@ -155,7 +156,7 @@ class AdminServicer(admin_pb2_grpc.RepairAdminServiceServicer):
             The owners, and those of them that are down.
         """
         membership = self._engine.membership
-        if not membership.allows_stray_rows:
+        if not isinstance(membership, Placement):
             return pb.DescribePlacementResponse()
         async with _abort_on_error(context):
             replica = self._engine.node.get_replica(keyspace := self._resolve_keyspace(request.keyspace))
@@ -186,7 +187,7 @@ class AdminServicer(admin_pb2_grpc.RepairAdminServiceServicer):
                 updates = self._engine.run_part(keyspace, options, request.part if request.HasField("part") else None)
             else:  # An operator's repair waits for other repairs until the deadline of its call cancels it.
                 updates = self.delegate.repair(keyspace, options, wait_seconds=REPAIR_SECONDS_MAX)
-            lists_synced = self._engine.membership.allows_stray_rows
+            lists_synced = isinstance(self._engine.membership, Placement)
             encode_part = create_part_encoder(lists_synced=lists_synced) if request.HasField("part") else None
             async with aclosing(updates):
                 async for update in updates:

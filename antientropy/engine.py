@@ -19,7 +19,6 @@ from antientropy.repair.coordinator.parts import select_part
 from antientropy.repair.descriptions import describe_replica, summarize
 from antientropy.repair.history import fetch_peer_histories
 from antientropy.repair.local import LocalNode
-from antientropy.repair.maintenance import Maintenance
 from antientropy.repair.membership import Membership, list_primaries
 from antientropy.repair.metrics import RepairMetrics
 from antientropy.repair.models import (
@@ -33,8 +32,8 @@ from antientropy.repair.models import (
 from antientropy.repair.participant.bulk_copy import CopyReceiver
 from antientropy.repair.rpc.throttle import Throttle
 from antientropy.repair.rpc.transport import GrpcPeerTransport, PeerTransport, register
-from antientropy.repair.running import RunningRepairs, finish_repair
-from antientropy.roles import create_coordinator, create_peer_service
+from antientropy.repair.running import WHOLE, Role, RunningRepairs, finish_repair
+from antientropy.roles import create_coordinator, create_maintenance, create_peer_service
 from antientropy.scanned.application import ApplicationStore, StoreAdapter, claim_store
 from antientropy.scanned.replica import ScannedReplica
 from antientropy.stores.base import RowStore
@@ -128,7 +127,7 @@ class RepairEngine:
             get_host_id=self._get_host_id,
         )
         self.peer_service, self._running = create_peer_service(self.node), RunningRepairs(self.node, create_coordinator)
-        self._maintenance = Maintenance(self.node, self._running.is_repairing)
+        self._maintenance = create_maintenance(self.node, self._running.is_repairing)
 
     def _create_replica(self, keyspace: str) -> BaseReplica:
         store, needs_all_rows = self._stores[keyspace]
@@ -271,7 +270,9 @@ class RepairEngine:
         self.check_started()
         self.node.check_cluster(part.cluster if part else 0)
         ranges = select_part(self.membership, keyspace, options, part or RepairPart())
-        return self._running.follow(keyspace, ranges, options, REPAIR_SECONDS_MAX, part)
+        return self._running.follow(
+            keyspace, ranges, options, REPAIR_SECONDS_MAX, Role.for_part(part) if part else WHOLE
+        )
 
     async def copy(self, keyspace: str, source_endpoint: str, partitions: Collection[int]) -> None:
         """Copy whole partitions from another replica in one stream. This is the fast way to fill an empty replica.

@@ -18,6 +18,7 @@ from antientropy.errors import ConfigError, RepairRequestError, ServiceStoppedEr
 from antientropy.index.replica import BaseReplica
 from antientropy.pause import INITIAL_PAUSE
 from antientropy.placement.departure import Departure, FixedDeparture
+from antientropy.placement.membership import Placement
 from antientropy.repair.membership import FixedMembership, Membership
 from antientropy.repair.metrics import TEXTS
 from antientropy.repair.rpc import memory
@@ -167,7 +168,7 @@ class Host:
         """Admit ``guest``, start and stop the engine with the member, and hand off the rows before it leaves."""
         self.engine.open(GrpcPeerTransport())  # Each start replaces it. The credentials must not be loaded before then.
         self._departure, hand_off = Departure(self.engine), None
-        if self.engine.membership.allows_stray_rows:
+        if isinstance(self.engine.membership, Placement):
             hand_off = self._hand_off
         elif isinstance(self.engine.membership, FixedMembership):
             hand_off = FixedDeparture(self.engine, self._gossiper).hand_off

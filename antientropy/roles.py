@@ -1,12 +1,16 @@
-"""Composes the coordinator and the participant of a node, for its kinds of replica and its membership."""
+"""Composes the coordinator, the participant and the maintenance of a node, for its replicas and its membership."""
+
+from collections.abc import Callable
 
 from antientropy.placement import drops, strays
 from antientropy.placement.membership import Placement
 from antientropy.repair.coordinator.context import RepairContext
-from antientropy.repair.coordinator.coordinator import OwnerSteps, RepairCoordinator
+from antientropy.repair.coordinator.coordinator import RepairCoordinator
+from antientropy.repair.coordinator.owners import OwnerSteps
 from antientropy.repair.coordinator.replica_steps import IndexSteps, ReplicaSteps
 from antientropy.repair.coordinator.scans import ScanClient
 from antientropy.repair.local import LocalNode
+from antientropy.repair.maintenance import Maintenance
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.scanned.replica import ScannedReplica
 from antientropy.scanned.steps import ScanSteps
@@ -30,3 +34,8 @@ def create_peer_service(node: LocalNode) -> PeerService:
     if isinstance(node.membership, Placement):
         return PeerService(node, drops.keep, drops.finish, strays.validate)
     return PeerService(node, drops.keep)
+
+
+def create_maintenance(node: LocalNode, is_repairing: Callable[[str], bool]) -> Maintenance:
+    """Return the background tasks. A placement never purges, even by the watermarks of an earlier membership."""
+    return Maintenance(node, is_repairing, () if isinstance(node.membership, Placement) else node.store_replicas)

@@ -13,13 +13,12 @@ from antientropy.core.repair_schedule import RangeState, RepairSchedule, Schedul
 from antientropy.core.tokens import merge_ranges
 from antientropy.engine import RepairEngine
 from antientropy.errors import AntiEntropyError
+from antientropy.placement.membership import Placement
+from antientropy.placement.schedule import list_scheduled_ring
 from antientropy.repair.descriptions import summarize
-from antientropy.repair.history import recall
-from antientropy.repair.membership import ReplicatedRange, select_ranges
+from antientropy.repair.membership import select_ranges
 from antientropy.repair.models import RangeSummary, RepairOptions, RepairState, ScheduledRange, ScheduleStatus
-from antientropy.repair.rpc.codec import hash_replicas
 from antientropy.repair.running import finish_repair
-from antientropy.v1.repair_pb2 import RecallRequest
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
 
@@ -38,7 +37,7 @@ class Scheduler:
     def __init__(self, engine: RepairEngine, settings: SchedulerSettings | None = None) -> None:
         self._engine = engine
         self._settings = SchedulerSettings() if settings is None else settings
-        self._membership = engine.membership
+        self._membership, self._is_placed = engine.membership, isinstance(engine.membership, Placement)
         self._metrics = engine.metrics
         self._clock = engine.clock
         self._schedules = self._create_schedules(0.5)
@@ -186,10 +185,10 @@ class Scheduler:
         if not self.is_active or not schedule.is_in_window(now, utc_offset := _get_local_utc_offset(now)):
             return
         if due_ranges := schedule.get_due_ranges(now, utc_offset):
-            if self._membership.allows_stray_rows:  # The scans cost the same, and all ranges then stay due together.
+            if self._is_placed:  # The scans cost the same, and all ranges then stay due together.
                 due_ranges = [state for state in schedule.ranges if not state.dead_replicas]
             await self._repair(due_ranges)
-        elif self._membership.allows_stray_rows and keyspace not in self._engine.node.scheduled_rings:
+        elif self._is_placed and keyspace not in self._engine.node.scheduled_rings:
             await self._hand_off(keyspace, now)
 
     async def _hand_off(self, keyspace: str, now: float) -> None:
@@ -202,32 +201,14 @@ class Scheduler:
         if result.state is not RepairState.COMPLETED:
             logger.warning("scheduled handoff of keyspace %s did not complete: %s", keyspace, result.message)
 
-    async def _list_ring(self, keyspace: str) -> Sequence[ReplicatedRange]:
-        """Return all ranges of a placement if this node starts their repairs, and otherwise none."""
-        node, local_endpoint = self._engine.node, self._membership.local_endpoint
-        node.scheduled_rings.pop(keyspace, None)  # If the placement raises an error, the next node takes over.
-        ring = self._membership.list_known_ranges(keyspace)
-        nodes = set(self._membership.list_members())
-        nodes.update(*(part.replicas for part in ring))
-        if local_endpoint not in nodes:
-            return ()
-        # A node that has left, and still has the old ring, must not keep the others from repairing the new one.
-        ring_hash = hash_replicas([str([part.replicas for part in ring])])
-        # The choice outlasts a pause of the whole cluster, or several nodes would start a repair after it.
-        if self.is_active or (self._engine.pause.is_shared and self.is_running):
-            node.scheduled_rings[keyspace] = ring_hash
-        request = RecallRequest(keyspace=keyspace, omits_ranges=True, cluster=node.cluster)
-        for endpoint in filter(self._membership.is_alive, sorted(other for other in nodes if other < local_endpoint)):
-            if (
-                response := await recall(node.transport, endpoint, request)
-            ) is not None and response.scheduled_ring == ring_hash:
-                return ()
-        return ring
-
     async def _update(self, keyspace: str) -> list[RangeSummary]:
         membership, local_endpoint = self._membership, self._membership.local_endpoint
-        is_placed = membership.allows_stray_rows
-        ranges = await self._list_ring(keyspace) if is_placed else membership.ranges(keyspace)
+        if self._is_placed:
+            # The choice outlasts a pause of the whole cluster, or several nodes would start a repair after it.
+            is_candidate = self.is_active or (self._engine.pause.is_shared and self.is_running)
+            ranges = await list_scheduled_ring(self._engine.node, keyspace, is_candidate=is_candidate)
+        else:
+            ranges = membership.ranges(keyspace)
         summaries = await summarize(self._engine.node, keyspace, ranges, ask_peers=True)
         is_down = cache(lambda peer: peer != local_endpoint and not membership.is_alive(peer))
         states = [
@@ -239,7 +220,7 @@ class Scheduler:
                 dead_replicas=tuple(filter(is_down, part.replicas)),
             )
             for part, summary in zip(ranges, summaries, strict=True)
-            if is_placed or part.primary == local_endpoint
+            if self._is_placed or part.primary == local_endpoint
         ]
         self._schedules[keyspace].observe(states, self._clock())
         return summaries
@@ -254,7 +235,7 @@ class Scheduler:
         reason = "the repair ended without a result"
         try:
             async with asyncio.timeout(SCHEDULED_REPAIR_SECONDS_MAX):
-                ring = self._membership.list_known_ranges(keyspace) if self._membership.allows_stray_rows else None
+                ring = self._membership.list_known_ranges(keyspace) if self._is_placed else None
                 ranges = select_ranges(keyspace, options, self._membership, ring)
                 async with aclosing(self._engine.synchronize(keyspace, ranges, options)) as updates:
                     async for update in updates:
@@ -276,7 +257,7 @@ class Scheduler:
         for state in (schedule := self._schedules[keyspace]).ranges:
             was_repaired = state.repaired_at is not None and state.repaired_at >= started_at
             if state.token_range in attempted_ranges and not was_repaired:
-                schedule.record_failure(state, self._clock(), reason, within_period=self._membership.allows_stray_rows)
+                schedule.record_failure(state, self._clock(), reason, within_period=self._is_placed)
 
     # --- metrics ---
 

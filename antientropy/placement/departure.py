@@ -17,9 +17,10 @@ replicator does, because the last replicas could otherwise never leave.
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 from antientropy.errors import PlacementError, RepairError
+from antientropy.placement.membership import Placement
 from antientropy.placement.nodes import GossipNodes
 from antientropy.repair.local import LocalNode
 from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate
@@ -110,7 +111,7 @@ class Departure:
     """The handoffs of one start of a service that has a gossiper and a placement. Use it from the event loop."""
 
     def __init__(self, engine: Engine) -> None:
-        self._engine, self._node = engine, engine.node
+        self._engine, self._node, self._placement = engine, engine.node, cast("Placement", engine.node.membership)
         self._lock = asyncio.Lock()
         self._return_task: asyncio.Task[None] | None = None
         self._has_left_placement = False
@@ -119,7 +120,7 @@ class Departure:
         """Move this node's rows to their new owners, and return the reason if the node must stay."""
         async with self._lock:
             await self.stop()
-            self._node.keeps_stray_rows, has_succeeded = True, False
+            self._placement.keeps_stray_rows, has_succeeded = True, False
             try:
                 await self._leave_placement()
                 await self._move_rows()
@@ -127,7 +128,7 @@ class Departure:
             except RepairError as error:
                 return str(error)
             finally:
-                self._node.keeps_stray_rows = False
+                self._placement.keeps_stray_rows = False
                 if self._has_left_placement and not (has_succeeded or self._node.is_stopped):
                     self._return_task = asyncio.create_task(self._return_to_ring(), name="antientropy return")
         return ""
@@ -146,7 +147,7 @@ class Departure:
             raise _HandoffError(f"no other node may be left to take the rows: {error}") from None
         if not has_left:
             raise _HandoffError(
-                f"the placement still names {self._node.membership.local_endpoint} as an owner; take the node out of "
+                f"the placement still names {self._placement.local_endpoint} as an owner; take the node out of "
                 "the placement first, or let the placement omit the members whose status is LEAVING"
             )
         self._has_left_placement = True
@@ -161,7 +162,7 @@ class Departure:
                 problems.append(str(error))
         if problems:
             raise _HandoffError("; ".join(problems))
-        self._node.keeps_stray_rows = False
+        self._placement.keeps_stray_rows = False
         for keyspace in self._engine.keyspaces:
             await self._repair_ring(keyspace)
         await asyncio.sleep(settled_at - clock())
@@ -213,7 +214,7 @@ class Departure:
                     logger.warning("this node has returned to the ring, and needs a repair: %s", error)
 
     def _is_owner(self) -> bool:
-        return any(map(self._node.membership.ranges, self._engine.keyspaces))
+        return any(map(self._placement.ranges, self._engine.keyspaces))
 
     async def _wait_until(self, condition: Callable[[], bool]) -> bool:
         """Return whether the placement meets ``condition`` in time."""

@@ -124,7 +124,7 @@ class _Drops:
     async def _give_up(self, token_range: TokenRange, replicas_hash: int) -> str:
         """Drop the rows of a settled range, or return the reason why they must stay."""
         node, keyspace, local_endpoint = self._node, self._request.keyspace, self._node.membership.local_endpoint
-        owners = cast("Placement", node.membership).find_replicas(keyspace, token_range.first)
+        owners = (placement := cast("Placement", node.membership)).find_replicas(keyspace, token_range.first)
         if codec.hash_replicas(owners) != replicas_hash or local_endpoint in owners:
             return "keeps its rows, because the owners have changed during the repair; run the repair again"
         if down := [owner for owner in owners if not node.membership.is_alive(owner)]:
@@ -134,7 +134,7 @@ class _Drops:
         if not isinstance(replica := self._replica, ScannedReplica):  # A row store keeps its rows.
             return ""
         try:
-            if node.keeps_stray_rows:
+            if placement.keeps_stray_rows:
                 await self._check_range(replica, token_range, owners)
             elif self._can_drop:
                 check_turn = partial(node.turns.check_turn, keyspace, self._request.turn)

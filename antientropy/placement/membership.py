@@ -33,13 +33,14 @@ PlacementFunction = Callable[[int], Sequence[str]]
 class Placement(Membership):
     """Asks ``function`` for the owners of a partition, and ``nodes`` for the rest. It raises ``PlacementError``."""
 
-    allows_stray_rows, purges_tombstones = True, False
     empty_scope = "and on the owners of any stray rows"
     no_primary_reason = f"{Membership.no_primary_reason}, and has no stray rows"
     force_notes = ("force skips only the nodes that gossip shows as down; select hosts to omit other nodes",)
 
     def __init__(self, function: PlacementFunction, nodes: Nodes, list_members: Callable[[], set[str]] = set) -> None:
         self._function, self._nodes, self._list_members = function, nodes, list_members
+        self.keeps_stray_rows = False
+        """Whether repairs only check that the owners have this node's stray rows, because its leave may yet fail."""
 
     @property
     def local_endpoint(self) -> str:
@@ -97,9 +98,9 @@ class Placement(Membership):
             return "the owners have changed during the repair; run the repair again"
         return ""
 
-    def needs_agreement(self, *, has_all_replicas: bool) -> bool:  # noqa: ARG002 - rows move only toward owners
-        """Return True, even if some owners are absent."""
-        return True
+    def hash_agreed_replicas(self, selection: SelectedRange, **_: bool) -> int:
+        """Return the hash of the owners even if some are absent, because rows move only toward owners."""
+        return hash_replicas(selection.replicas)
 
     def find_objections(
         self,

@@ -28,6 +28,7 @@ from antientropy.repair.history import FETCH_TIMEOUT_SECONDS, build_history_resp
 from antientropy.repair.local import LocalNode
 from antientropy.repair.membership import filter_peers, hash_primaries
 from antientropy.repair.models import SelectedRange
+from antientropy.repair.outcome import Outcome
 from antientropy.repair.participant import batches
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import translate_errors
@@ -53,31 +54,28 @@ class StraySteps:
         """Return the members that may have stray rows. With ``primary_only``, each node sends its own instead."""
         if not self._context.options.primary_only:
             return await find_members(self._context)
-        self._context.outcome.scope_faults += await check_primaries(self._context)
+        self._context.record(Outcome(scope_faults=await check_primaries(self._context)))
         return set()
 
-    async def compare_all(self) -> list[Comparison]:
+    async def compare_all(self) -> None:
         """Add the ranges and the senders of stray rows, and run the parts. If no owner takes one, this node does."""
         context, options, local_endpoint = self._context, self._context.options, self._context.local_endpoint
         if options.primary_only and options.mode is not RepairMode.PULL and local_endpoint in context.nodes:
             await self._add_own_strays()
         self._record_gained_ranges()  # The rows of these were not selected as stray, even if the ring flips back.
         context.ranges, self._able = await find_senders(context)
-        self._has_all_strays = context.outcome.down_peers.issuperset(context.outcome.failed_peers)
+        self._has_all_strays = context.outcome.failed_peers.keys() <= context.outcome.down_peers
         # A placement may have no failure detector, so the counters of a part serve as heartbeats.
         silence_seconds = limits.CALL_ATTEMPTS_MAX * max(1.0, context.node.config.rpc_timeout_seconds)
         delegate = partial(delegate_part, context, turn=self._replica.turn, silence_seconds=silence_seconds)
-        return await run_parts(
-            context, self._able, self.compare, delegate, required=self.required, stand_ins=[local_endpoint]
-        )
+        await run_parts(context, self._able, self.compare, delegate, required=self.required, stand_ins=[local_endpoint])
 
-    async def compare(self, ranges: Sequence[SelectedRange]) -> Comparison:
+    async def compare(self, ranges: Sequence[SelectedRange]) -> None:
         """Run one comparison, and check that no node has learned of other owners during its sessions."""
-        if await (comparison := Comparison(self._context, ranges, self._replica)).run():
+        if await (comparison := Comparison(self._context, ranges)).run():
             await comparison.compare_roots()
             for selection in ranges:
                 self._context.check_owners(selection)
-        return comparison
 
     async def finish(self) -> None:
         """Record a fault for each change of the owners, and have the nodes drop stray rows in the other ranges."""
@@ -94,7 +92,7 @@ class StraySteps:
         others = [n for n, count in enumerate(counts) if count and not clip_ranges(scope, PARTITION_RANGES[n])]
         strays = self._placement.select_strays(context.keyspace, context.options, others)
         context.select(sorted([*context.ranges, *strays], key=lambda selection: selection.token_range))
-        if context.outcome.scanned and (context.nodes - nodes or context.scope != scope):
+        if context.outcome.copy.is_scanned and (context.nodes - nodes or context.scope != scope):
             await self._replica.aclose()  # Taking further turns out of their order could deadlock.
             await self._replica.prepare(self.required)
 
@@ -160,7 +158,7 @@ async def check_primaries(context: RepairContext) -> list[str]:
 
 async def find_senders(context: RepairContext) -> tuple[list[SelectedRange], set[str]]:
     """Return the ranges, each with the nodes that have stray rows in it, and the nodes that take parts."""
-    outcome, local_endpoint, able = context.outcome, context.local_endpoint, set[str]()
+    local_endpoint, able = context.local_endpoint, set[str]()
     senders: dict[SelectedRange, list[str]] = {selection: [] for selection in context.ranges}
     hashes = {selection: codec.hash_replicas(selection.replicas) for selection in context.ranges}
 
@@ -183,8 +181,7 @@ async def find_senders(context: RepairContext) -> tuple[list[SelectedRange], set
         except PeerError as error:
             context.exclude_peers({endpoint: error.detail})
             return
-        outcome.participants.add(endpoint)
-        outcome.store_ids[endpoint] = response.store_id
+        context.record(Outcome(participants={endpoint}, store_ids={endpoint: response.store_id}))
         if response.takes_parts:
             able.add(endpoint)
         for selection, entry in zip(foreign, response.ranges, strict=True):
@@ -235,14 +232,19 @@ async def finish_nodes(context: RepairContext, able: Collection[str], turn: int,
             reason = f"may still have stray rows, because it {error.detail}"
             for selection in strays:
                 context.add_fault(selection, reason, endpoint=endpoint)
-        for partition, fault in sorted(response.faults.items()):
-            outcome.add_fault(PARTITION_RANGES[partition % PARTITIONS], f"{endpoint} {fault}")
         context.progress.traffic.requests += response.call_count
         context.progress.traffic.find_bytes += response.call_bytes
-        outcome.dropped_count += response.dropped_count
-        if response.stray_count:
-            outcome.stray_rows[endpoint] = response.stray_count
-        if endpoint == local_endpoint:
-            outcome.handed_off = tuple(response.handed_off)
+        context.record(_decode_finish(endpoint, response, is_local=endpoint == local_endpoint))
 
     await run_concurrently(map(finish, sorted(set(able).difference(outcome.failed_peers))))
+
+
+def _decode_finish(endpoint: str, response: pb.FinishResponse, *, is_local: bool) -> Outcome:
+    findings = Outcome(
+        stray_rows={endpoint: response.stray_count} if response.stray_count else {},
+        handed_off=response.handed_off if is_local else (),
+        dropped_count=response.dropped_count,
+    )
+    for partition, fault in sorted(response.faults.items()):
+        findings += Outcome(faults={f"{endpoint} {fault}": [PARTITION_RANGES[partition % PARTITIONS]]})
+    return findings

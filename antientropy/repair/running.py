@@ -1,10 +1,12 @@
 """Starts, lists and cancels the repairs and copies that one node runs."""
 
 import asyncio
+import logging
+import math
 import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from typing import Final
@@ -34,6 +36,26 @@ from peerkit.tracing import span
 _OVERLAP_POLL_SECONDS: Final = 0.1
 
 
+@dataclass(frozen=True, slots=True)
+class Role:
+    """What this node runs of a repair. By default, it runs all steps."""
+
+    run: Callable[[RepairCoordinator], Awaitable[None]] = RepairCoordinator.run
+    earlier_findings: Outcome = field(default_factory=Outcome)
+    log_level: int = logging.INFO
+    wait_report_seconds: float = math.inf
+    """The interval between updates while an overlapping repair runs."""
+
+    @classmethod
+    def for_part(cls, part: RepairPart) -> Role:
+        """Return the role for a part. Its updates show that it is alive, and its log must not read as the whole's."""
+        failed = Outcome(failed_peers=dict.fromkeys(part.failed, "has failed earlier in the repair"))
+        return cls(partial(RepairCoordinator.run_part, part=part), failed, logging.DEBUG, wait_report_seconds=0.0)
+
+
+WHOLE: Final = Role()
+
+
 class RunningRepairs:
     """The repairs and bulk copies of one start of a node. Use it from the event loop."""
 
@@ -61,18 +83,19 @@ class RunningRepairs:
         ranges: Sequence[SelectedRange],
         options: RepairOptions,
         wait_seconds: float | None,
-        part: RepairPart | None = None,
+        role: Role = WHOLE,
     ) -> AsyncGenerator[RepairUpdate]:
         """Run a repair of ``ranges``, and yield its updates. Closing the generator cancels the repair."""
         node = self._node
         wait_seconds = limits.LEASE_WAIT_SECONDS if wait_seconds is None else wait_seconds
         repair_id = str(uuid.UUID(int=node.random.getrandbits(128), version=4))
         held, clock = list_local_ranges(ranges, node.membership.local_endpoint), asyncio.get_running_loop().time
-        deadline, message = clock() + wait_seconds, None
+        deadline, message, report_at = clock() + wait_seconds, None, -math.inf
         while obstacle := self._describe_overlap(keyspace, held):
             if message is not None and clock() >= deadline:
                 raise RepairRunningError(f"{obstacle}; wait for it to finish, or cancel it")
-            if message is None or part is not None:  # The updates of a part show that its node is alive.
+            if clock() >= report_at:
+                report_at = clock() + role.wait_report_seconds
                 message = "" if message is not None else f"Waiting: {obstacle}"
                 yield RepairUpdate(
                     repair_id, message, RepairState.PREPARING, 0.0, RepairStatistics(), kind=UpdateKind.WAIT
@@ -81,19 +104,17 @@ class RunningRepairs:
         # There is no await until the repair is listed, so of two that start concurrently, the second sees the first.
         if self._is_stopped:
             raise ServiceStoppedError("the repair service is not running")
-        progress = RepairProgress(repair_id, node.clock, trace=options.trace, is_part=part is not None)
-        outcome = Outcome(failed_peers=dict.fromkeys(part.failed if part else (), "has failed earlier in the repair"))
-        context = RepairContext(repair_id, keyspace, options, wait_seconds, node, progress, outcome)
+        progress = RepairProgress(repair_id, node.clock, trace=options.trace, log_level=role.log_level)
+        context = RepairContext(repair_id, keyspace, options, wait_seconds, node, progress, role.earlier_findings)
         context.select(ranges)
         repair = self._repairs[repair_id] = self._create_coordinator(context)
-        run = repair.run if part is None else partial(repair.run_part, part)
-        task = asyncio.create_task(self._run(repair, run), name=f"antientropy repair {keyspace}")
+        task = asyncio.create_task(self._run(repair, role), name=f"antientropy repair {keyspace}")
         # A task that is cancelled before it starts never gets to publish its own final update.
         task.add_done_callback(lambda _task: progress.close())
         self._tasks[repair.context.repair_id] = task
         try:
             while (update := await progress.next_update()) is not None:
-                yield replace(add_findings(repair.context, update) if update.is_last else update, outcome=outcome)
+                yield replace(add_findings(context, update) if update.is_last else update, outcome=context.outcome)
             await asyncio.wait({task})
             if not task.cancelled():
                 task.result()
@@ -146,10 +167,10 @@ class RunningRepairs:
                 return f"{name} of keyspace {keyspace} is already running on this node"
         return ""
 
-    async def _run(self, repair: RepairCoordinator, run: Callable[[], Awaitable[None]]) -> None:
+    async def _run(self, repair: RepairCoordinator, role: Role) -> None:
         with span("repair", keyspace=repair.context.keyspace, repair_id=repair.context.repair_id) as trace_span:
             try:
-                await run()
+                await role.run(repair)
             finally:
                 info = repair.info
                 self._unregister(repair)

@@ -18,6 +18,7 @@ from contextlib import suppress
 import grpc
 
 from antientropy import limits
+from antientropy.core.copies import CopyReport
 from antientropy.core.tokens import ALL_TOKENS
 from antientropy.errors import PeerError, StoreError
 from antientropy.repair.coordinator.context import RepairContext
@@ -25,6 +26,7 @@ from antientropy.repair.coordinator.scans import ScanClient, sanitize
 from antientropy.repair.coordinator.session import CLOSE_TIMEOUT_SECONDS
 from antientropy.repair.coordinator.streaming import run_concurrently
 from antientropy.repair.models import UpdateKind
+from antientropy.repair.outcome import Outcome
 from antientropy.repair.rpc.codec import encode_scope
 from antientropy.scanned.key_type import check_key_types
 from antientropy.scanned.replica import ScannedReplica
@@ -46,7 +48,7 @@ class ScanSteps:
 
     async def prepare(self, required: Collection[str]) -> None:
         """Take the turns, have each replica copy its rows, and exclude those that cannot, unless one is required."""
-        context, outcome = self._context, self._context.outcome
+        context = self._context
 
         async def end_scan(endpoint: str, error: str) -> None:
             if error and endpoint in required:
@@ -54,13 +56,13 @@ class ScanSteps:
             if error:
                 await self._end_turn(endpoint)
 
-        outcome.scanned, self.is_checked = context.nodes, False
-        failures = await self._take_turns(outcome.scanned)
+        self.is_checked = False
+        context.record(Outcome(copy=CopyReport(is_scanned=True)))
+        failures = await self._take_turns(context.nodes)
         self._progress.report("Scanning the stores")
         request = pb.ScanRequest(scan=self.turn, held_turn=self.turn, cuts=encode_scope(context.scope))
         failures |= await self._scans.run(self._turns, request, end_scan)
-        outcome.store_ids[context.local_endpoint] = context.node.hash_store_id(context.keyspace)
-        outcome.copy.merges = self._replica.store.counts
+        context.record(context.identify_store() + Outcome(copy=CopyReport(self._replica.store.counts, is_scanned=True)))
         context.exclude_peers(failures)
         check_key_types(self._scans.key_types)
 

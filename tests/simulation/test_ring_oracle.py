@@ -72,13 +72,12 @@ def trust_absent_senders(outcome: Outcome) -> list[SyncedRange]:
     return [replace(part, nodes=part.nodes.union(outcome.store_ids)) for part in list_settled(outcome)]
 
 
-async def trust_failed_part(context: RepairContext, endpoint: str, ranges: list[SelectedRange], **options: Any) -> None:
+async def trust_failed_part(context: RepairContext, endpoint: str, ranges: list[SelectedRange], **options: Any) -> Any:
     try:
-        await parts.delegate_part(context, endpoint, ranges, **options)
+        return await parts.delegate_part(context, endpoint, ranges, **options)
     except PeerError:
-        for part in ranges:
-            nodes = frozenset({*part.replicas, *part.send_only})
-            context.outcome.synced.append(SyncedRange(part.token_range, part.replicas, nodes, 0))
+        nodes = {part: frozenset({*part.replicas, *part.send_only}) for part in ranges}
+        return Outcome(synced=[SyncedRange(part.token_range, part.replicas, nodes[part], 0) for part in ranges])
 
 
 async def fail_part(_context: RepairContext, endpoint: str, *_: object) -> None:

@@ -10,27 +10,27 @@
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Final
 
+from antientropy.core.copies import CopyReport
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import PARTITION_LEVEL, TOKEN_MAX, TokenRange, TokenSet, find_edges
 from antientropy.core.tombstones import versions_in_partitions
 from antientropy.errors import RangeLeasedError, StaleReplicaError, StoreCorruptError
 from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.context import RepairContext
-from antientropy.repair.coordinator.replica_steps import ReplicaSteps
 from antientropy.repair.coordinator.session import RepairSession, SessionResult
 from antientropy.repair.models import RepairState, SelectedRange
-from antientropy.repair.outcome import SyncedRange
+from antientropy.repair.outcome import Outcome, SyncedRange
 from antientropy.stores.watermarks import compute_repair_version
 
 _Group = list[ValidatedRange]
 """The ascending ranges of one session."""
 
-#: The interval at which a long repair confirms its finished ranges. Each confirmation costs every replica an fsync.
-_CONFIRM_INTERVAL_SECONDS: Final = 2.0
+#: The interval at which a long repair has a checkpoint. A confirmation there costs every replica an fsync.
+_CHECKPOINT_INTERVAL_SECONDS: Final = 2.0
 #: The base of the exponential, randomized backoff while another repair holds a range.
 _BACKOFF_BASE_SECONDS: Final = 0.5
 #: The maximum backoff while another repair holds a range.
@@ -54,21 +54,29 @@ class _LeaseWait:
     backoff_seconds: float = _BACKOFF_BASE_SECONDS
 
 
-class Comparison:
-    """Makes the replicas of ``ranges`` equal, and records that in the repair's outcome. Call :meth:`run` once."""
+async def _continue(_comparison: Comparison) -> None:
+    pass
 
-    def __init__(self, context: RepairContext, ranges: Sequence[SelectedRange], replica: ReplicaSteps) -> None:
-        self._context, self._progress, self._outcome = context, context.progress, context.outcome
-        self._replica = replica
+
+class Comparison:
+    """Makes the replicas of ``ranges`` equal, and records what each session has found. Call :meth:`run` once.
+
+    It awaits ``checkpoint`` after the validation, at intervals, before a backoff, and at its end.
+    """
+
+    def __init__(
+        self,
+        context: RepairContext,
+        ranges: Sequence[SelectedRange],
+        checkpoint: Callable[[Comparison], Awaitable[None]] = _continue,
+    ) -> None:
+        self._context, self._progress, self._checkpoint = context, context.progress, checkpoint
         self._finished_count = self._unequal_count = 0
         """The progress, in ranges that differ. Equal ranges take no time, so they would make it jump at the start."""
-        self._unconfirmed: list[ValidatedRange] = []
-        """The repaired ranges that have yet to be confirmed."""
-        self._synced: list[SelectedRange] = []
-        """The ranges that have been synced since then, each with the peers that have its rows."""
+        self._synced: list[ValidatedRange] = []
         self._repaired_version = compute_repair_version(context.node.config, self._progress.started_at)
         """The repaired watermark to record if this repair completes, or 0 if versions are not timestamps."""
-        self._batch_client = BatchClient(context, ranges, self._repaired_version)
+        self.batch_client: Final = BatchClient(context, ranges, self._repaired_version)
 
     async def run(self) -> bool:
         """Compare the ranges, and stream the rows that differ. Return whether any range was unequal."""
@@ -78,29 +86,35 @@ class Comparison:
 
     async def compare_roots(self) -> list[ValidatedRange]:
         """Compare the roots of all ranges, and record the peers that fail or object."""
-        results, failures = await self._batch_client.validate(self._outcome.failed_peers)
-        self._context.exclude_peers(failures)
+        results, findings = await self.batch_client.validate()
+        self._context.record(findings)
+        self._context.report_failures(findings.failed_peers)
         for result in results:
             for endpoint, reason in result.objections.items():
                 self._context.add_fault(result.selection, reason, endpoint=endpoint)
         return results
 
+    def take_synced(self) -> list[ValidatedRange]:
+        """Return the ascending ranges whose ``peers`` have received all rows since the last call."""
+        synced, self._synced = self._synced, []
+        return sorted(synced, key=lambda result: result.selection.token_range)
+
     async def _validate(self) -> list[ValidatedRange]:
-        """Compare the roots of all ranges, confirm those that are equal, and return the others."""
+        """Compare the roots of all ranges, record those that are equal, and return the others."""
         context = self._context
-        self._progress.set_state(RepairState.COMPARING)
+        self._progress.state = RepairState.COMPARING
         unequal_ranges, equal_ranges = [], defaultdict[str, list[TokenRange]](list)
         for result in await self.compare_roots():
             if result.peers and not result.is_equal:
                 unequal_ranges.append(result)
                 continue
-            self._outcome.participants.update(result.peers)
-            self._outcome.copy.compared.update(result.peers)
             self._progress.add_pairs(compared=len(result.peers), equal=len(result.peers))
             for endpoint in result.peers:
                 equal_ranges[endpoint].append(result.selection.token_range)
             if result.is_equal:
-                self._mark_repaired(result)
+                self._synced.append(result)
+        peers, synced = frozenset(equal_ranges), list(map(self._describe_synced, self._synced))
+        context.record(Outcome(participants=peers, synced=synced, copy=CopyReport(compared=peers)))
         for endpoint in sorted(set(equal_ranges).difference(*(result.peers for result in unequal_ranges))):
             scope = context.name_ranges(equal_ranges[endpoint])
             self._progress.report_detail(
@@ -108,13 +122,13 @@ class Comparison:
             )
         self._unequal_count = len(unequal_ranges)
         self._progress.set_fraction_done()  # This publishes the new state and the counters.
-        await self.confirm()
+        await self._checkpoint(self)
         return unequal_ranges
 
     async def _repair_unequal_ranges(self, results: Sequence[ValidatedRange]) -> None:
         """Run a session for each group of ranges. A group that another repair holds is tried again after the others."""
         clock = asyncio.get_running_loop().time
-        queue, confirmed_at = deque(_group_ranges(results)), clock()
+        queue, checkpoint_at = deque(_group_ranges(results)), clock()
         wait: _LeaseWait | None = None
         while queue:
             group = queue.popleft()
@@ -140,10 +154,10 @@ class Comparison:
                 result.differences.release_tokens()
             self._finished_count += len(group)
             self._progress.set_fraction_done(self._finished_count / self._unequal_count)
-            if clock() - confirmed_at >= _CONFIRM_INTERVAL_SECONDS:
-                await self.confirm()
-                confirmed_at = clock()
-        await self.confirm()
+            if clock() - checkpoint_at >= _CHECKPOINT_INTERVAL_SECONDS:
+                await self._checkpoint(self)
+                checkpoint_at = clock()
+        await self._checkpoint(self)
 
     def _requeue(self, queue: deque[_Group], group: _Group, error: RangeLeasedError, wait: _LeaseWait) -> None:
         """Decide how to continue with a group of which another repair holds at least one range."""
@@ -169,7 +183,7 @@ class Comparison:
     async def _back_off(self, error: RangeLeasedError, wait: _LeaseWait) -> None:
         if wait.backoff_seconds == _BACKOFF_BASE_SECONDS:
             self._progress.report_wait(str(error))
-        await self.confirm()
+        await self._checkpoint(self)
         wait.conflict_count, wait.backoff_seconds = 0, min(2 * wait.backoff_seconds, _BACKOFF_SECONDS_MAX)
         # Randomize the delay so that two conflicting repairs do not keep blocking each other.
         await asyncio.sleep(wait.backoff_seconds * (0.1 + 0.9 * self._context.node.random.random()))
@@ -186,7 +200,7 @@ class Comparison:
         try:
             session = await self._run_sessions(group)
         except StaleReplicaError as error:
-            self._record_stale(error)
+            self._context.record(_describe_stale([error]))
             return self._give_up(group, error)
         except (_RingChanged, StoreCorruptError) as error:
             return self._give_up(group, error)
@@ -199,11 +213,7 @@ class Comparison:
             if len(group) > 1:
                 return False
             self._record_session_faults(group[0].selection, session)
-        self._outcome.participants.update(session.peers)
-        if session.final_step.lacking_count is not None:
-            self._outcome.copy.compared.update(session.peers)
-            self._outcome.copy.lacking_count += session.final_step.lacking_count
-            self._outcome.copy.oversized |= session.peers_with_unsent_rows
+        self._context.record(session.findings)
         for (source, target), sums in session.previews.items():
             self._progress.add_preview(source, target, sums)
         for result in group:
@@ -224,8 +234,8 @@ class Comparison:
         """
         context = self._context
         tokens = TokenSet.of(*(result.selection.token_range for result in group))
-        peers = sorted(endpoint for endpoint in group[0].peers if endpoint not in self._outcome.failed_peers)
-        watermarks = {endpoint: self._batch_client.peer_watermarks[endpoint] for endpoint in peers}
+        peers = sorted(endpoint for endpoint in group[0].peers if endpoint not in context.outcome.failed_peers)
+        watermarks = {endpoint: self.batch_client.peer_watermarks[endpoint] for endpoint in peers}
         start, end = self._finished_count, self._finished_count + len(group)
         while True:
             # The session takes its lease before it first waits, so no range can be dropped after this check.
@@ -253,15 +263,11 @@ class Comparison:
         for endpoint, reason in session.failures.items():
             if endpoint not in session.unresponsive_peers:
                 self._context.add_fault(selection, reason, endpoint=endpoint)
-        for error in session.stale_peers.values():
-            self._record_stale(error)
+        self._context.record(_describe_stale(session.stale_peers.values()))
         for reason in session.skipped_rows:
             self._context.add_fault(selection, reason)
         if not session.final_step.complete and not session.skipped_rows:
             self._context.add_fault(selection, "too many rows differ to fix in one repair; run the repair again")
-
-    def _record_stale(self, error: StaleReplicaError) -> None:
-        self._outcome.stale_replicas[str(error)] = error.stale_endpoint, error.purged_endpoint
 
     def _record_conflicts(self, selection: SelectedRange, session: SessionResult) -> None:
         """Record the conflicts that no replica reports, because one that only sends receives no conflicting row."""
@@ -285,39 +291,20 @@ class Comparison:
         self._record_conflicts(selection, session)
         result.peers = list(session.peers)
         result.purge_watermarks = versions_in_partitions(session.purge_watermarks, result.partitions)
-        if final_step.complete and selection.send_only and self._context.node.membership.purges_tombstones:
-            # A confirmation would permit purging tombstones that a send-only replica lacks, and it may yet stay.
-            self._synced.append(replace(selection, peers=tuple(sorted(result.peers))))
-        elif final_step.complete and (not self._repaired_version or final_step.is_settled(self._repaired_version)):
-            self._mark_repaired(result)
-
-    # --- confirmation ---
-
-    def _mark_repaired(self, result: ValidatedRange) -> None:
-        """Record a synced range, and queue it for confirmation if all of its replicas participated."""
-        selection, nodes = result.selection, frozenset({self._context.local_endpoint, *result.peers})
-        self._outcome.synced.append(
-            SyncedRange(selection.token_range, selection.replicas, nodes, result.differences.rows)
-        )
-        self._synced.append(replace(selection, peers=tuple(sorted(result.peers))))
-        has_all_replicas = result.includes_all_replicas and set(result.peers) == set(selection.peers)
-        if has_all_replicas and self._context.node.membership.purges_tombstones:
-            self._unconfirmed.append(result)
-
-    async def confirm(self) -> None:
-        """Record the ranges that are synced so far on their replicas and in the history, unless a check is due."""
-        if not self._replica.is_checked:
+        if not final_step.complete:
             return
-        context = self._context
-        unconfirmed, self._unconfirmed = sorted(self._unconfirmed, key=lambda result: result.selection.token_range), []
-        results = [result for result in unconfirmed if context.check_owners(result.selection)]
-        await self._batch_client.confirm(results)
-        for result in results:
-            context.record_repaired(result.selection.token_range, result.selection.replicas, result.differences.rows)
-        synced, self._synced = self._synced, []
-        if confirmed := [part for part in synced if not context.describe_change(part)]:
-            self._outcome.confirmed += sorted(confirmed, key=lambda part: part.token_range)
-            self._progress.set_fraction_done()  # This publishes an update, whose reader may wait for the ranges.
+        if is_settled := not self._repaired_version or final_step.is_settled(self._repaired_version):
+            self._context.record(Outcome(synced=[self._describe_synced(result)]))
+        if is_settled or selection.send_only:  # A replica that only sends is never confirmed, so it need not settle.
+            self._synced.append(result)
+
+    def _describe_synced(self, result: ValidatedRange) -> SyncedRange:
+        selection, nodes = result.selection, frozenset({self._context.local_endpoint, *result.peers})
+        return SyncedRange(selection.token_range, selection.replicas, nodes, result.differences.rows)
+
+
+def _describe_stale(errors: Iterable[StaleReplicaError]) -> Outcome:
+    return Outcome(stale_replicas={str(error): (error.stale_endpoint, error.purged_endpoint) for error in errors})
 
 
 def _group_ranges(results: Sequence[ValidatedRange]) -> list[_Group]:

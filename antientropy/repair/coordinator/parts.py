@@ -25,12 +25,12 @@ from antientropy.core.rows import RowSums
 from antientropy.core.tokens import PARTITIONS, TokenRange, compute_token_ratio, merge_ranges, overlapping_partitions
 from antientropy.errors import PeerError, PeerMessageError, StoreError
 from antientropy.repair.coordinator.batches import OBJECTIONS, RING_CHANGE_ADVICE
-from antientropy.repair.coordinator.comparison import Comparison
 from antientropy.repair.coordinator.context import RepairContext
+from antientropy.repair.coordinator.progress import RepairProgress
 from antientropy.repair.coordinator.streaming import supervise
 from antientropy.repair.membership import Membership, filter_peers, get_aliases, select_ranges
 from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate, SelectedRange, UpdateKind
-from antientropy.repair.outcome import SyncedRange
+from antientropy.repair.outcome import Outcome, SyncedRange
 from antientropy.repair.rpc.client import translate_errors
 from antientropy.repair.rpc.codec import hash_replicas
 from antientropy.repair.rpc.reports import ENUM_NUMBERS, encode_report
@@ -55,16 +55,16 @@ def list_nodes(selection: SelectedRange, local_endpoint: str, failed: Collection
 async def run_parts(
     context: RepairContext,
     able: Collection[str],
-    compare: Callable[[Sequence[SelectedRange]], Awaitable[Comparison]],
-    delegate: Callable[[str, Sequence[SelectedRange]], Awaitable[None]],
+    compare: Callable[[Sequence[SelectedRange]], Awaitable[None]],
+    delegate: Callable[[str, Sequence[SelectedRange]], Awaitable[Outcome]],
     *,
     required: Collection[str] = (),
     stand_ins: Collection[str] = (),
-) -> list[Comparison]:
-    """Run each part on one of ``able``, or else of ``stand_ins``, and return the comparisons of the local ones."""
-    pending, comparisons = list(context.ranges), list[Comparison]()
+) -> None:
+    """Run each part on one of ``able``, or else of ``stand_ins``."""
+    pending = list(context.ranges)
     if context.options.peers and pending and not any(list_nodes(part, context.local_endpoint) for part in pending):
-        context.outcome.scope_faults.append("the selected hosts share no range; select more of them")
+        context.record(Outcome(scope_faults=["the selected hosts share no range; select more of them"]))
     while pending:
         coordinator, ranges, pending = _choose_part(context, pending, able, stand_ins)
         if not ranges:
@@ -72,10 +72,10 @@ async def run_parts(
         context.progress.start_part(len(ranges) / (len(ranges) + len(pending)))
         try:
             if coordinator == context.local_endpoint:
-                comparisons.append(await compare(ranges))
+                await compare(ranges)
             else:
                 context.claimed_ranges = ()  # Two nodes that delegate to each other must not wait for each other.
-                await delegate(coordinator, ranges)
+                context.record(await delegate(coordinator, ranges))
         except (PeerError, StoreError) as error:
             if coordinator in required:
                 raise
@@ -83,7 +83,6 @@ async def run_parts(
             pending = sorted([*ranges, *pending], key=lambda selection: selection.token_range)
         else:
             context.progress.set_fraction_done(1.0)
-    return comparisons
 
 
 def _choose_part(
@@ -99,7 +98,7 @@ def _choose_part(
         elif nodes and (coordinators := set(stand_ins).difference(outcome.failed_peers)):
             senders = tuple(sorted({*selection.send_only, *coordinators}))  # They are not owners.
             candidates[replace(selection, send_only=senders)] = coordinators
-        elif missing := sorted(outcome.down_peers.union(outcome.failed_peers).intersection(selection.replicas)):
+        elif missing := sorted({*outcome.down_peers, *outcome.failed_peers}.intersection(selection.replicas)):
             reason = f"not compared, because too few replicas are left without {', '.join(missing)}"
             context.add_fault(replace(selection, peers=()), reason)
         elif nodes:
@@ -116,8 +115,11 @@ def _choose_part(
 
 async def delegate_part(
     context: RepairContext, coordinator: str, ranges: Sequence[SelectedRange], turn: int, silence_seconds: float
-) -> None:
-    """Have another node coordinate ``ranges``, and add its result to the outcome.
+) -> Outcome:
+    """Have another node coordinate ``ranges``.
+
+    Returns:
+        The findings of that node.
 
     Raises:
         PeerError: The coordinator has failed.
@@ -137,8 +139,10 @@ async def delegate_part(
             raise asyncio.CancelledError
         if result.state not in {pb.REPAIR_STATE_COMPLETED, pb.REPAIR_STATE_PARTIAL} and not result.faults:
             raise PeerError(coordinator, f"could not coordinate its part: {result.message or 'it has no outcome'}")
-        _add_faults(context, coordinator, ranges, result)
-        _add_findings(context, coordinator, ranges, result)
+        findings = _decode_faults(context, coordinator, ranges, result)
+        findings += _decode_synced(context, coordinator, ranges, result)
+        _add_counts(context.progress, result)
+        return findings
 
 
 def _build_request(
@@ -184,7 +188,7 @@ async def _follow_part(
                 # The first and the last message of a part would read as those of the whole repair.
                 if (state := _STATES.get(update.state, progress.state)).is_final or update.kind == pb.UPDATE_KIND_START:
                     continue
-                progress.set_state(state)
+                progress.state = state
                 if update.message and (update.kind == pb.UPDATE_KIND_WAIT or update.trace):
                     progress.report(
                         update.message, trace=update.trace, kind=UpdateKind.STEP if update.trace else UpdateKind.WAIT
@@ -200,48 +204,49 @@ async def _follow_part(
     return update
 
 
-def _add_faults(
+def _decode_faults(
     context: RepairContext, coordinator: str, ranges: Sequence[SelectedRange], result: pb.RepairUpdate
-) -> None:
-    outcome = context.outcome
-    outcome.skipped = dict(result.skipped) | outcome.skipped
+) -> Outcome:
+    findings = Outcome(skipped=dict(result.skipped))
     for fault in result.faults:
-        if not fault.token_ranges:
+        if fault.token_ranges:
+            findings += Outcome(faults={fault.reason: _decode_ranges(fault.token_ranges)})
+        else:
             endpoint, _, reason = fault.reason.partition(" ")
-            outcome.failed_peers.setdefault(endpoint, reason)
-        for token_range in _decode_ranges(fault.token_ranges):
-            outcome.add_fault(token_range, fault.reason)
+            findings += Outcome(failed_peers={endpoint: reason})
         if fault.stale_endpoint:
-            outcome.stale_replicas[fault.reason] = fault.stale_endpoint, fault.purged_endpoint
-    unheld = _decode_ranges(result.unheld_ranges)
-    for token_range in unheld:
-        outcome.add_fault(token_range, f"not compared, because {coordinator} does not hold them: {RING_CHANGE_ADVICE}")
-    if context.options.force and not unheld:  # Its failure detector may know more than that of this node.
+            findings += Outcome(stale_replicas={fault.reason: (fault.stale_endpoint, fault.purged_endpoint)})
+    uncompared, cause = _decode_ranges(result.unheld_ranges), f"does not hold them: {RING_CHANGE_ADVICE}"
+    if context.options.force and not uncompared:  # Its failure detector may know more than that of this node.
+        known = context.outcome + findings
         absent = {peer for part in ranges for peer in part.peers}.difference(
-            result.compared_endpoints, outcome.skipped, outcome.failed_peers
+            result.compared_endpoints, known.skipped, known.failed_peers
         )
-        outcome.down_peers |= absent
-        for selection in ranges:
-            if not list_nodes(selection, context.local_endpoint, absent):
-                outcome.add_fault(selection.token_range, f"not compared, because {coordinator} has no live peer")
+        findings += Outcome(down_peers=absent)
+        uncompared = [part.token_range for part in ranges if not list_nodes(part, context.local_endpoint, absent)]
+        cause = "has no live peer"
+    return findings + Outcome(faults={f"not compared, because {coordinator} {cause}": uncompared} if uncompared else {})
 
 
-def _add_findings(
+def _decode_synced(
     context: RepairContext, coordinator: str, ranges: Sequence[SelectedRange], result: pb.RepairUpdate
-) -> None:
-    outcome, progress, nodes = context.outcome, context.progress, list(result.compared_endpoints)
+) -> Outcome:
+    nodes, synced = list(result.compared_endpoints), []
     if any(position >= len(nodes) for entry in result.synced for position in entry.nodes):
         raise PeerMessageError("a synced range names an unknown node")
-    outcome.participants |= set(nodes) - {context.local_endpoint}
     for entry, reported in zip(result.synced, _decode_ranges(each.token_range for each in result.synced), strict=True):
         for selection in ranges:
             if (token_range := selection.token_range.intersection(reported)) is None:
                 continue
             if entry.replicas_hash == hash_replicas(selection.replicas):
                 synced_nodes = frozenset(nodes[position] for position in entry.nodes)
-                outcome.synced.append(SyncedRange(token_range, selection.replicas, synced_nodes, entry.differences))
+                synced.append(SyncedRange(token_range, selection.replicas, synced_nodes, entry.differences))
             else:
                 context.add_fault(selection, OBJECTIONS[ValidateResponse.OUTCOME_DISPUTED], endpoint=coordinator)
+    return Outcome(participants=set(nodes) - {context.local_endpoint}, synced=synced)
+
+
+def _add_counts(progress: RepairProgress, result: pb.RepairUpdate) -> None:
     for flow in result.previews:
         sums = RowSums(flow.rows, flow.row_bytes, flow.tombstones, tuple(flow.first_keys), tuple(flow.further_keys))
         progress.add_preview(flow.source, flow.target, sums)

@@ -206,7 +206,7 @@ def test_first_repair_of_a_leaving_node_checks_the_owner_and_drops_nothing(monke
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         a, b = await start_handoff(cluster)
-        a.service._engine.node.keeps_stray_rows = True
+        a.service._engine.membership.keeps_stray_rows = True
         result = await a.repair()
         assert (result.state, result.handed_off, a.rows, b.rows) == (RepairState.COMPLETED, PARTITIONS, ROWS, ROWS)
 
@@ -231,7 +231,7 @@ def test_owner_merges_the_rows_of_a_store_without_drop_only_if_it_leaves(
         for endpoint in A, B:
             await cluster.start_node(endpoint, setup=attach)
         await cluster.converged()
-        services[0]._engine.node.keeps_stray_rows = is_leaving
+        services[0]._engine.membership.keeps_stray_rows = is_leaving
         result = await services[0].run("kv")
         assert (result.state, result.handed_off, result.stray_rows) == (RepairState.COMPLETED, (0,), {A: 3})
 

@@ -36,14 +36,15 @@ class Service:
         self.get_state: Callable[[Repair], RepairState] = lambda _: COMPLETED
         self.repair_seconds = self.rows_dropped = 0
         membership = SimpleNamespace(local_endpoint="127.0.0.1:1", ranges=lambda keyspace: keyspace in self.owned)
-        self.node = SimpleNamespace(membership=membership, keeps_stray_rows=False, is_stopped=False)
+        membership.keeps_stray_rows = False
+        self.node = SimpleNamespace(membership=membership, is_stopped=False)
 
     def check_started(self) -> None:
         if self.node.is_stopped:
             raise RepairError("stopped")
 
     async def run(self, keyspace: str, options: RepairOptions | None = None) -> RepairUpdate:
-        own_step = "copy" if self.node.keeps_stray_rows else "drop"
+        own_step = "copy" if self.node.membership.keeps_stray_rows else "drop"
         step = own_step if options and options.primary_only else "ring"
         self.repairs.append(repair := Repair(keyspace, step, asyncio.get_running_loop().time()))
         await asyncio.sleep(self.repair_seconds)
@@ -88,7 +89,7 @@ def test_node_that_owns_a_part_of_any_keyspace_starts_no_repair() -> None:
         service.owned.add("b")
         assert "LEAVING" in await leaver.hand_off()
         await asyncio.sleep(LONG_SECONDS)
-        assert (service.repairs, service.node.keeps_stray_rows) == ([], False)
+        assert (service.repairs, service.node.membership.keeps_stray_rows) == ([], False)
 
 
 def test_node_stays_if_it_becomes_an_owner_again_meanwhile() -> None:
@@ -106,7 +107,7 @@ def test_failed_repair_is_repeated_after_a_pause_and_the_reason_names_each_keysp
         assert all(word in reason for word in ("first", "second", "partial"))
         pauses = [departure._RETRY_SECONDS] * (departure._ATTEMPTS_MAX - 1)
         assert (service.list_pauses("copy"), set(service.list_steps())) == ([*pauses, 0, *pauses], {"copy"})
-        assert not service.node.keeps_stray_rows
+        assert not service.node.membership.keeps_stray_rows
 
 
 @pytest.mark.parametrize(("state", "seconds"), [(CANCELLED, 0), (PARTIAL, LONG_SECONDS)])

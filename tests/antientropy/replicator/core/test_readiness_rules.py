@@ -166,12 +166,10 @@ def test_fault_of_a_copy(outcome: CopyReport, words: list[str]) -> None:
 
 
 def test_report_lists_the_sent_rows_until_there_are_too_many() -> None:
-    outcome = CopyReport()
-    outcome.add_sent(range(16_384))
-    outcome.add_sent([0])
+    outcome = CopyReport(sent_tokens=set(range(16_384))) + CopyReport(sent_tokens={0})
     assert outcome.sent_tokens == set(range(16_384))
     for token in 16_384, 0:  # A partial list would pass for all rows that the other stores lack.
-        outcome.add_sent([token])
+        outcome += CopyReport(sent_tokens={token})
         assert outcome.sent_tokens is None
 
 
