@@ -1,6 +1,7 @@
 """Encodes, decodes and validates a node's reply to a ``ViewRequest``."""
 
 import math
+from collections.abc import Iterable
 from dataclasses import asdict, fields
 from typing import Final
 
@@ -14,17 +15,13 @@ _SILENCE_MS_MAX: Final = 2**50
 _LIVENESS_BY_NAME: Final = {liveness.value: liveness for liveness in Liveness}
 
 
-def encode_view_reply(sender: gossip_pb2.Sender, reply: ViewReply) -> gossip_pb2.ViewReply:
-    """Convert a reply to protobuf. The peer of its opinion is omitted, because it is the sender."""
-    return gossip_pb2.ViewReply(
-        sender=sender,
-        opinion=None if reply.opinion is None else _encode_opinion(reply.opinion),
-        not_alive=(gossip_pb2.MemberLiveness(endpoint=name, liveness=liveness) for name, liveness in reply.not_alive),
-        member_hashes=reply.member_hashes,
-    )
+def encode_not_alive(members: Iterable[tuple[str, Liveness]]) -> list[gossip_pb2.MemberLiveness]:
+    """Convert the members that a node does not consider alive to protobuf."""
+    return [gossip_pb2.MemberLiveness(endpoint=name, liveness=liveness) for name, liveness in members]
 
 
-def _encode_opinion(opinion: Opinion) -> gossip_pb2.Opinion:
+def encode_opinion(opinion: Opinion) -> gossip_pb2.Opinion:
+    """Convert an opinion to protobuf. Its peer is omitted, because it is the sender."""
     return gossip_pb2.Opinion(
         liveness=opinion.liveness or "",
         generation=opinion.generation,

@@ -7,7 +7,7 @@ from typing import Any, Final
 import pytest
 
 from gossiper import limits
-from gossiper.core.model.messages import PROTOCOL_VERSION, EndpointState, GossipDigest, VersionedValue
+from gossiper.core.model.messages import PROTOCOL_VERSION, EndpointState, GossipDigest, GossipDigestAck2, VersionedValue
 from gossiper.errors import PeerProtocolError
 from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec
@@ -86,7 +86,7 @@ def measure_rejection(data: bytes, kind: str = "ack2") -> int:
 
 def test_unchanged_columns_are_valid() -> None:
     first_values = (("x", VersionedValue(160, "1")), ("y", VersionedValue(32, "", deleted=True)))
-    assert codec.decode_ack2(encode_ack2(FIELDS)).states == (
+    assert codec.decode(GossipDigestAck2, encode_ack2(FIELDS)).states == (
         EndpointState("127.0.0.1:7000", 100, 1000, 10, 0, 160, first_values, 16, reset=True, verdict=1),
         EndpointState("127.0.0.2:7001", 101, 1000, 9, 16, 128, (("x", VersionedValue(17, "2")),), 0, False, 2, 105),
         EndpointState("db:7000", 102, 200, 3, 0, 17, (("y", VersionedValue(17, "3")),)),
@@ -192,7 +192,7 @@ def encode_empty_values(state_count: int) -> bytes:
 @pytest.mark.slow
 def test_values_of_all_states_together_are_limited() -> None:
     state_count = limits.VALUES_PER_MESSAGE_MAX // limits.STATES_PER_ENDPOINT_MAX
-    assert len(codec.decode_ack2(encode_empty_values(state_count)).states) == state_count
+    assert len(codec.decode(GossipDigestAck2, encode_empty_values(state_count)).states) == state_count
     assert_rejected(encode_empty_values(state_count + 1), "too_large")
     # A million values. Their states are built first, which takes less than a third of the memory of one column.
     assert measure_rejection(encode_empty_values(limits.STATES_PER_MESSAGE_MAX)) < 2_700_000

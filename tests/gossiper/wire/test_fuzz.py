@@ -219,7 +219,9 @@ def check_invariants(message: Any) -> None:
 
 def decode(message_type: type[m.Message], data: bytes) -> Any:
     return (
-        codec.decode_ack(data) if message_type is m.GossipDigestAck else codec.DECODERS[codec.KINDS[message_type]](data)
+        codec.decode(m.GossipDigestAck, data)
+        if message_type is m.GossipDigestAck
+        else codec.DECODERS[codec.KINDS[message_type]](data)
     )
 
 
