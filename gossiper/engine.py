@@ -54,7 +54,7 @@ class GossipEngine(MembershipEngine):
             LifecycleError: If the current status does not allow the operation. No state has changed.
             NotRunningError: If this node has stopped.
         """
-        self.set_time(now)
+        self.state.table.now = now
         # For the core, the event of a job is only a wakeup. It must still detect a pause before a run starts.
         core_event = TimerDue() if isinstance(event, JobEvent) else event
         job_effects = self._coordination.prepare(event)

@@ -5,7 +5,6 @@ calls it. It must not modify the members that it receives.
 """
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import NamedTuple
 
 from gossiper.core.engine import MembershipEngine
 from gossiper.core.lifecycle.phases import Phase
@@ -13,13 +12,6 @@ from gossiper.core.model.effects import Effect, Send
 from gossiper.core.model.member import Member
 from gossiper.core.model.messages import ViewRequest
 from gossiper.core.model.versions import Now
-
-
-class LastReply(NamedTuple):
-    """The peer that replied last, and the monotonic time of its reply. At first, these are None and the start time."""
-
-    peer: str | None
-    time: float
 
 
 class CoreInterface:
@@ -134,9 +126,14 @@ class CoreInterface:
     # -- contact with the cluster --------------------------------------------------------------------------------------
 
     @property
-    def last_reply(self) -> LastReply:
-        """The last evidence that a link of this node works in both directions."""
-        return LastReply(self._engine.freshness.last_peer, self._engine.freshness.replied_at)
+    def last_peer(self) -> str | None:
+        """The peer that replied last, if any has."""
+        return self._engine.freshness.last_peer
+
+    @property
+    def replied_at(self) -> float:
+        """The monotonic time of that reply, which shows that a link works in both directions, or else of the start."""
+        return self._engine.freshness.replied_at
 
     @property
     def is_view_current(self) -> bool:

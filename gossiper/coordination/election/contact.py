@@ -53,13 +53,13 @@ class Contact:
     @property
     def peer_to_confirm(self) -> str | None:
         """The peer that replied last, if this node is about to count as cut off. Random choices can miss that peer."""
-        is_late = self._core.now.monotonic - self._core.last_reply.time > self._silence_seconds / 2
-        return self._core.last_reply.peer if self._min_members > 1 and is_late and not self.is_cut_off else None
+        is_late = self._core.now.monotonic - self._core.replied_at > self._silence_seconds / 2
+        return self._core.last_peer if self._min_members > 1 and is_late and not self.is_cut_off else None
 
     @property
     def is_cut_off(self) -> bool:
         """Whether this node needs peers, but none has replied for long. Messages may still pass in one direction."""
-        return self._min_members > 1 and self._core.now.monotonic - self._core.last_reply.time > self._silence_seconds
+        return self._min_members > 1 and self._core.now.monotonic - self._core.replied_at > self._silence_seconds
 
     def describe_missing_members(self) -> str:
         """Return a message if this node is in contact with fewer than ``min_members``, or else an empty string."""

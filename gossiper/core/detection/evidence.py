@@ -1,7 +1,7 @@
-"""The two rules that weigh the evidence against a live member that may have failed.
+"""The rule that weighs the evidence against a live member that may have failed.
 
-Both rules are pure functions. Each of their terms prevents the conviction of a member that is slow, starting or only
-partly reachable.
+It is a pure function. Each of its terms prevents the conviction of a member that is slow, starting or only partly
+reachable.
 """
 
 from dataclasses import dataclass
@@ -48,29 +48,3 @@ def compute_timeout_factor(evidence: SlownessEvidence) -> float:
     if evidence.shows_life:
         factors += [2 * compute_multiplier(score), RUNNING_TIMEOUT_FACTOR]
     return max(factors)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class VoterEvidence:
-    """Everything that determines which peers are asked to probe a silent member."""
-
-    monitors: list[str]
-    neighbors: tuple[str, ...]
-    relays: dict[str, bool]
-    """The peers that were asked before, and whether each has acknowledged that."""
-    are_others_silent: bool
-    is_doubtful: bool
-    """Whether this node already suspects the member, or has convicted it before."""
-
-
-def choose_voters(evidence: VoterEvidence) -> list[str]:
-    """Return the peers that a coordinator asks to probe the member and to vote."""
-    # A vote expires, so whoever has started probing is asked again.
-    voters = [peer for peer, has_acknowledged in evidence.relays.items() if has_acknowledged]
-    voters += evidence.monitors
-    # After a mass failure, too few monitors are left to vote. In a partial partition, they may all be on this side,
-    # while another member still reaches both sides.
-    has_other_failures = evidence.are_others_silent or not all(evidence.relays.values())
-    if evidence.relays and (has_other_failures or evidence.is_doubtful):
-        voters += evidence.neighbors
-    return voters

@@ -15,7 +15,6 @@ These invariants hold:
 
 from typing import Final
 
-from gossiper.core.detection.evidence import VoterEvidence, choose_voters
 from gossiper.core.detection.probes import Probes
 from gossiper.core.detection.relays import Relays
 from gossiper.core.detection.timeouts import Timeouts
@@ -91,7 +90,7 @@ class Investigator:
             return
         investigation.refused_since = min(investigation.refused_since, now)
         grace_until = investigation.refused_since + REFUSAL_GRACE_INTERVALS * self._interval_seconds
-        investigation.has_exited = member.is_convicted or self._timeouts.is_due(grace_until)
+        investigation.has_exited = member.is_convicted or self._timeouts.has_come(grace_until)
         investigation.probe_at = now + self._interval_seconds if investigation.has_exited else grace_until
 
     def list_voters(self, member: Member) -> tuple[str, ...]:
@@ -199,18 +198,25 @@ class Investigator:
             # The neighbors change while silent ones give way, and a new one may be the only one to reach the member.
             helpers += overlay.neighbors
         self.relays.ask(member, [peer for peer in helpers if peer not in investigation.relays])
-        if investigation.is_coordinator and timeouts.is_due(investigation.ask_at):
+        if investigation.is_coordinator and timeouts.has_come(investigation.ask_at):
             delay_seconds = self._interval_seconds * timeouts.health.multiplier
             investigation.ask_at = self._state.now.monotonic + delay_seconds
             timeouts.wake_in(delay_seconds)
-            evidence = VoterEvidence(
-                monitors=overlay.find_monitors(member),
-                neighbors=overlay.neighbors,
-                relays=investigation.relays,
-                are_others_silent=are_others_silent,
-                is_doubtful=member.state is LivenessState.SUSPECT or member.conviction_count > 0,
-            )
-            self.relays.ask(member, [*choose_voters(evidence), *helpers])
+            voters = self._choose_voters(member, investigation.relays, are_others_silent=are_others_silent)
+            self.relays.ask(member, [*voters, *helpers])
+
+    def _choose_voters(self, member: Member, relays: dict[str, bool], *, are_others_silent: bool) -> list[str]:
+        """Return the peers that a coordinator asks to probe the member and to vote."""
+        # A vote expires, so whoever has started probing is asked again.
+        voters = [peer for peer, has_acknowledged in relays.items() if has_acknowledged]
+        voters += self._state.overlay.find_monitors(member)
+        # After a mass failure, too few monitors are left to vote. In a partial partition, they may all be on this side,
+        # while another member still reaches both sides.
+        has_other_failures = are_others_silent or not all(relays.values())
+        is_doubtful = member.state is LivenessState.SUSPECT or member.conviction_count > 0
+        if relays and (has_other_failures or is_doubtful):
+            voters += self._state.overlay.neighbors
+        return voters
 
     def _search_bridge(self) -> list[Effect]:
         """Ask all peers about one member if several are silent, which may be a partition that one peer bridges."""
@@ -251,7 +257,7 @@ class Investigator:
             seconds = self._get_connect_timeout(member, investigation)
             if self._timeouts.has_lasted(investigation.probing_since, seconds):
                 return self._probe_over_new_connection(member, investigation)
-        if not self._timeouts.is_due(investigation.probe_at) or self._probes.is_in_flight(member):
+        if not self._timeouts.has_come(investigation.probe_at) or self._probes.is_in_flight(member):
             return []
         if investigation.has_probed:
             return [self._probes.send(member)]

@@ -1,7 +1,6 @@
 """How long the monitors wait for a member, measured without the pauses of this process."""
 
 import heapq
-import math
 from typing import Final
 
 from gossiper.core.detection.evidence import SlownessEvidence, compute_timeout_factor
@@ -9,6 +8,7 @@ from gossiper.core.detection.local_health import OVERLOAD_SCORE, LocalHealth, co
 from gossiper.core.detection.phi import NormalModel, PhiEstimator
 from gossiper.core.detection.watches import Watch
 from gossiper.core.model.member import Member
+from gossiper.core.model.timer import Timer
 from gossiper.core.state.cluster import ClusterState
 from gossiper.core.state.investigation import Investigation
 
@@ -23,7 +23,7 @@ MEMORY_TIMEOUTS: Final = 7
 TIMER_RESOLUTION_SECONDS: Final = 0.001
 
 
-class Timeouts:
+class Timeouts(Timer):
     """Computes the timeouts of the monitors. A check that fails sets ``due`` to the time at which it will pass.
 
     Attributes:
@@ -35,11 +35,13 @@ class Timeouts:
         memory_seconds: How long a health score or the success of a relay is remembered.
     """
 
+    tolerance_seconds = TIMER_RESOLUTION_SECONDS
+
     def __init__(self, state: ClusterState, health: LocalHealth, phi_threshold: float, model: NormalModel) -> None:
+        super().__init__(state.table)
         self._state, self._phi_threshold, self._model = state, phi_threshold, model
         self._interval_seconds = state.table.local.interval_seconds
         self.health = health
-        self.due = math.inf
         self.watch: Watch | None = None
         self.regular_detector = self.create_detector()
         self.base_seconds = self.regular_detector.timeout_seconds
@@ -120,13 +122,6 @@ class Timeouts:
         """Return False just after a pause, because replies from that time may still be waiting to be read."""
         return self.has_lasted(self.health.resumed_at, min(self.health.paused_seconds, self.late_seconds))
 
-    def is_due(self, time: float) -> bool:
-        """Return True if the monotonic ``time`` has come."""
-        if time > self._state.now.monotonic + TIMER_RESOLUTION_SECONDS:
-            self.due = min(self.due, time)
-            return False
-        return True
-
     def wake_in(self, seconds: float) -> None:
         """Make the monitors take a step in ``seconds`` at the latest."""
-        self.due = min(self.due, self._state.now.monotonic + seconds)
+        self.wake_at(self._state.now.monotonic + seconds)

@@ -12,38 +12,23 @@ CLOCK_SKEW_WARNING_SECONDS: Final = 60
 _LISTED_PEERS_MAX: Final = 5
 
 
-class PeerClocks:
+class PeerClocks(dict[str, float]):
     """The number of seconds by which the local clock is ahead of each peer that has replied."""
-
-    def __init__(self) -> None:
-        self._offsets: dict[str, float] = {}
-
-    def __contains__(self, peer: object) -> bool:
-        """Return True if the clock of ``peer`` is known."""
-        return peer in self._offsets
-
-    def record(self, peer: str, ahead_seconds: float) -> None:
-        """Record that the local clock is ``ahead_seconds`` ahead of that of ``peer``."""
-        self._offsets[peer] = ahead_seconds
-
-    def forget(self, peer: str) -> None:
-        """Forget the clock of a peer that no longer replies."""
-        del self._offsets[peer]
 
     @property
     def ahead_seconds(self) -> float | None:
         """The median offset, or None if no peer has replied."""
-        offsets = sorted(self._offsets.values())
+        offsets = sorted(self.values())
         return (offsets[(len(offsets) - 1) // 2] + offsets[len(offsets) // 2]) / 2 if offsets else None
 
     def format_error(self) -> str:
         """Return an error if most peers would reject a generation from the local clock (CASSANDRA-8113)."""
-        lagging_peers = [peer for peer, seconds in self._offsets.items() if seconds > GENERATION_AHEAD_SECONDS_MAX]
-        if 2 * len(lagging_peers) <= len(self._offsets):
+        lagging_peers = [peer for peer, seconds in self.items() if seconds > GENERATION_AHEAD_SECONDS_MAX]
+        if 2 * len(lagging_peers) <= len(self):
             return ""
         return (
             f"the clock of this node is {_format_duration(self.ahead_seconds or 0.0)} ahead of "
-            f"{len(lagging_peers)} of {format_count(len(self._offsets), 'node')} that replied "
+            f"{len(lagging_peers)} of {format_count(len(self), 'node')} that replied "
             f"({_format_peers(lagging_peers)}); they reject generations more than a day ahead, so no peer would see "
             "this node. Correct its clock"
         )
@@ -62,7 +47,7 @@ class PeerClocks:
         else:
             offset = f"{_format_duration(-ahead_seconds)} behind"
             consequence = "this node rejects their generations as more than a day ahead, and sees no peers"
-        peers_text = f"{format_count(len(self._offsets), 'node')} that replied ({_format_peers(self._offsets)})"
+        peers_text = f"{format_count(len(self), 'node')} that replied ({_format_peers(self)})"
         return f"the clock of this node is {offset} {peers_text}: {consequence}; correct its clock"
 
 

@@ -6,7 +6,7 @@ heartbeat is already known. (Cassandra's assassinate blocked gossip for 34 s.)
 """
 
 import zlib
-from typing import Final, NamedTuple
+from typing import Final
 
 from gossiper.core.model.application_states import (
     ApplicationState,
@@ -31,26 +31,15 @@ REMOVAL_TICK: Final = 1 << 16
 REMOVAL_INTERVAL_MS: Final = INTERVAL_MS_MIN
 
 
-class _Target(NamedTuple):
-    """The member that a removal affects."""
-
-    host_id: str
-    """The full host id, or an empty string if this node knows none for the endpoint."""
-    endpoint: str
-    """The ``host:port`` of the member."""
-    generation: int
-    """The member's last known generation. If none is known, it is just below the current time."""
-
-
-def _describe_target(state: ClusterState, member: Member) -> _Target:
-    """Return what a removal records about a member, which may have been dead since before a full cluster restart."""
+def _identify(state: ClusterState, member: Member) -> tuple[str | None, int]:
+    """Return the host id and last generation of a member, which may have been dead since before a cluster restart."""
     saved_peer = state.saved_peers.get(member.endpoint)
     if saved_peer is not None:
-        return _Target(saved_peer.host_id, member.endpoint, saved_peer.generation)
+        return saved_peer.host_id, saved_peer.generation
     if not member.generation:
         # Its generations are unknown, but the current time is higher than that of any earlier start.
-        return _Target("", member.endpoint, int(state.now.wall) - REMOVAL_STEP)
-    return _Target(member.host_id or "", member.endpoint, member.generation)
+        return None, int(state.now.wall) - REMOVAL_STEP
+    return member.host_id, member.generation
 
 
 def build_removals(state: ClusterState, host_id: str) -> list[EndpointState]:
@@ -85,7 +74,7 @@ def _build_removal(state: ClusterState, member: Member, host_id: str) -> Endpoin
             "ask 'nodetool why' about it, or stop it first"
         )
     status = format_removed_status(host_id, state.now.wall)
-    return _build_next_generation(state, _describe_target(state, member), status)
+    return _build_next_generation(state, member, status)
 
 
 def build_assassination(state: ClusterState, endpoint: str, *, force: bool) -> EndpointState:
@@ -110,7 +99,7 @@ def build_assassination(state: ClusterState, endpoint: str, *, force: bool) -> E
                 f"cannot assassinate {endpoint}: it may be alive, because it is not down yet or still sends "
                 "heartbeats; stop it and try again, or use --force"
             )
-    return _build_next_generation(state, _describe_target(state, member), format_left_status(state.now.wall))
+    return _build_next_generation(state, member, format_left_status(state.now.wall))
 
 
 def _check_removable(state: ClusterState, member: Member) -> None:
@@ -133,16 +122,17 @@ def _check_startup_grace(state: ClusterState, member: Member) -> None:
         )
 
 
-def _build_next_generation(state: ClusterState, target: _Target, status: str) -> EndpointState:
-    """Build the state that records a removal, in the generation after the target's last known one."""
-    endpoint, generation = target.endpoint, target.generation + REMOVAL_STEP
+def _build_next_generation(state: ClusterState, member: Member, status: str) -> EndpointState:
+    """Build the state that records a removal, in the generation after the member's last known one."""
+    host_id, last_generation = _identify(state, member)
+    endpoint, generation = member.endpoint, last_generation + REMOVAL_STEP
     if generation > state.table.generation_max:
         raise LifecycleError(
             f"cannot remove {endpoint}: generation {generation} is too far in the future for peers to accept it"
         )
     values = {ApplicationState.STATUS: status}
-    if target.host_id:
-        values[ApplicationState.HOST_ID] = target.host_id
+    if host_id:
+        values[ApplicationState.HOST_ID] = host_id
     values[ApplicationState.REMOVED_BY] = state.table.local.host_id or ""
     content = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
     # Of two removals, the higher version wins completely, because ``gc_version`` discards all older values.

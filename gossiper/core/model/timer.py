@@ -18,6 +18,9 @@ class Timer:
         due: That time on the monotonic clock. The engine schedules a wakeup for it.
     """
 
+    tolerance_seconds = TIMER_TOLERANCE_SECONDS
+    """The amount by which a time may come early."""
+
     def __init__(self, source: _TimeSource) -> None:
         self.due = math.inf
         self._source = source
@@ -25,7 +28,7 @@ class Timer:
     @property
     def has_fired(self) -> bool:
         """Whether ``due`` has come."""
-        return self.due <= self._source.now.monotonic + TIMER_TOLERANCE_SECONDS
+        return self.due <= self._source.now.monotonic + self.tolerance_seconds
 
     def clear(self) -> None:
         """Cancel all waits."""
@@ -37,7 +40,7 @@ class Timer:
 
     def has_come(self, time: float) -> bool:
         """Return True if the monotonic ``time`` has come, and otherwise request a step for it."""
-        if time <= self._source.now.monotonic + TIMER_TOLERANCE_SECONDS:
+        if time <= self._source.now.monotonic + self.tolerance_seconds:
             return True
         self.due = min(self.due, time)
         return False

@@ -102,18 +102,13 @@ class LocalEndpoint:
     @property
     def can_publish(self) -> bool:
         """Whether gossip is running, and this generation has not published a final status such as LEFT."""
-        return not (self.stopped or self._has_stopped())
-
-    def values(self) -> dict[str, str | None]:
-        """Return the published values, excluding deleted ones."""
-        view = self._state.table.local.build_view()
-        return dict(view.metadata)
+        return not (self.stopped or self._state.table.local.is_stopped)
 
     # -- generations -------------------------------------------------------------------------------------------------
 
     def start(self, generation: int) -> None:
         """Start a generation that is already persisted, and publish the current values in it."""
-        values = self.values()
+        values = self._state.table.local.build_view().metadata
         self._state.start_generation(generation)
         # The generation is a Unix timestamp. Count ticks from that second, so that peers can predict them.
         self._started_at = self._state.now.monotonic - min(1.0, max(0.0, self._state.now.wall - generation))
@@ -225,7 +220,7 @@ class LocalEndpoint:
     def tick(self) -> list[Published]:
         """Advance the heartbeat, publish pending values and purge old tombstones."""
         self._advance_heartbeat(self._state.now.monotonic - self._started_at)
-        if self._has_stopped():
+        if self._state.table.local.is_stopped:
             return []
         published_effects = self._publish_pending()
         self._state.purge_tombstones(version_of(max(0, self.heartbeat - TOMBSTONE_TICKS), 0))
@@ -305,11 +300,8 @@ class LocalEndpoint:
             existing_values.update(pending_request.values)
         return existing_values
 
-    def _has_stopped(self) -> bool:
-        return self._state.table.local.is_stopped
-
     def _check_not_final(self) -> None:
-        if self._has_stopped():
+        if self._state.table.local.is_stopped:
             raise LifecycleError(f"cannot publish in the final status {self.status}; publish before the node leaves")
 
 

@@ -89,14 +89,11 @@ def round_seen_time(wall_seconds: float) -> int:
     return int(wall_seconds) // SEEN_GRANULARITY_SECONDS * SEEN_GRANULARITY_SECONDS
 
 
-class SavedPeers:
-    """The peers saved by an earlier run that have not appeared in gossip during this run.
+class SavedPeers(dict[str, SavedPeer]):
+    """The peers saved by an earlier run that have not appeared in gossip during this run, by endpoint.
 
     Each peer is kept for three days after it was last seen, which matches how long the cluster remembers a removal.
     """
-
-    def __init__(self) -> None:
-        self._peers: dict[str, SavedPeer] = {}
 
     def add(self, peers: Iterable[SavedPeer], wall_seconds: float) -> None:
         """Add the unexpired peers that have a host id and a generation."""
@@ -104,28 +101,14 @@ class SavedPeers:
             if not (peer.host_id and peer.generation):
                 continue
             # Clamp the time, because one in the future must come from a wrong clock.
-            self._peers[peer.endpoint] = replace(peer, seen_seconds=min(peer.seen_seconds, int(wall_seconds)))
+            self[peer.endpoint] = replace(peer, seen_seconds=min(peer.seen_seconds, int(wall_seconds)))
         self.drop_expired(wall_seconds)
-
-    def drop(self, endpoint: str) -> None:
-        """Remove the saved peer at ``endpoint``, if there is one."""
-        self._peers.pop(endpoint, None)
 
     def drop_expired(self, wall_seconds: float) -> None:
         """Remove the peers that were last seen more than three days ago."""
-        expired_peers = [
-            peer for peer in self._peers.values() if wall_seconds >= peer.seen_seconds + GONE_EXPIRE_SECONDS
-        ]
-        for peer in expired_peers:
-            self.drop(peer.endpoint)
-
-    def get(self, endpoint: str) -> SavedPeer | None:
-        """Return the saved peer at ``endpoint``, or None."""
-        return self._peers.get(endpoint)
-
-    def all(self) -> list[SavedPeer]:
-        """Return all saved peers, sorted by endpoint."""
-        return [peer for _, peer in sorted(self._peers.items())]
+        for peer in list(self.values()):
+            if wall_seconds >= peer.seen_seconds + GONE_EXPIRE_SECONDS:
+                del self[peer.endpoint]
 
 
 def build_rejection_state(endpoint: str, generation: int, interval_ms: int) -> EndpointState:

@@ -364,7 +364,7 @@ def collect_peer_states(engine: MembershipEngine, wall_seconds: float) -> tuple[
     # The list may be truncated. Prefer removals, which are small, and then the entries that expire last.
     departed_members.sort(key=lambda member: (ApplicationState.REMOVED_BY not in member.values, -member.expire_ms))
     # A member that has been down since an earlier run stays in the file until its entry expires.
-    peers += state.saved_peers.all()
+    peers += state.saved_peers.values()
     peers.sort(key=lambda peer: peer.endpoint)
     return (
         *(_trim_departed_state(member.build_state()) for member in departed_members),

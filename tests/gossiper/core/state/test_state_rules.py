@@ -481,14 +481,14 @@ def test_restored_endpoints_are_down_until_they_rejoin() -> None:
     outside = "127.0.1.1:7000"
     ids = {A: "a", C: "", LOCAL: "predecessor", outside: "outside"}
     node.state.restore_peers([SavedPeer(*pair, "", "", GENERATION, int(START.wall)) for pair in ids.items()])
-    assert [peer.endpoint for peer in node.state.saved_peers.all()] == [A]
+    assert list(node.state.saved_peers) == [A]
     assert (outside in node.table, node.view(LOCAL).generation, node.view(C).host_id) == (False, GENERATION, None)
     view = node.view(A)
     assert (view.generation, view.liveness, view.confirmed) == (0, Liveness.DOWN, True)
     assert view._versioned == {"HOST_ID": VersionedValue(0, "a")}
     node.apply(A)
     assert node.table.drain_events() == [EndpointJoined(A, node.view())]
-    assert node.state.saved_peers.all() == []
+    assert node.state.saved_peers == {}
 
 
 # -- expiry ------------------------------------------------------------------------------------------------------------
@@ -583,7 +583,7 @@ def test_a_restored_address_expires_without_an_event(forget_seconds: int, second
     node.state.restore_peers([SavedPeer(B, "b", "", "", GENERATION, int(START.wall) - 3 * DAY + 10)])
     node.advance(10)
     node.state.remove_expired()
-    assert node.state.saved_peers.all() == []
+    assert node.state.saved_peers == {}
     assert_forgotten_after(node, seconds - 10)
     assert node.table.drain_events() == []
 

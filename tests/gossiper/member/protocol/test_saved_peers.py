@@ -108,10 +108,10 @@ def test_removed_member_is_not_resurrected_by_a_node_that_missed_the_removal() -
     cluster.dispatch(A, RemoveRequested(HOST_C))
     cluster.time += GONE_EXPIRE_SECONDS - 3600
     late_node = cluster.add(D, seeds=(A,), saved_peers=(make_saved_peer(),))
-    assert late_node.state.saved_peers.all() == [make_saved_peer()]
+    assert list(late_node.state.saved_peers.values()) == [make_saved_peer()]
     cluster.run(6)
     assert cluster.get_view(D)[C][2]["STATUS"].startswith("removed,")
-    assert late_node.state.saved_peers.all() == []
+    assert list(late_node.state.saved_peers.values()) == []
     with pytest.raises(LifecycleError, match="gone"):
         cluster.dispatch(D, RemoveRequested(HOST_C))
 
@@ -134,7 +134,7 @@ async def test_restarts_do_not_postpone_the_expiry_of_a_saved_peer(cluster: Memb
         await cluster.stop(node)
         cluster.clocks[node.endpoint].jump_wall(seconds)
         node = await cluster.restart(node)
-        assert [saved.endpoint for saved in node._runner.engine.state.saved_peers.all()] == expected
+        assert sorted(node._runner.engine.state.saved_peers) == expected
 
 
 def test_saved_peers_may_share_a_host_id() -> None:
