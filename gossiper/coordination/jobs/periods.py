@@ -4,7 +4,7 @@ import heapq
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
-from itertools import groupby, takewhile, tee
+from itertools import count, groupby, takewhile, tee
 from typing import ClassVar, Final
 
 lazy from cronsim import CronSim
@@ -32,10 +32,7 @@ class IntervalSchedule:
 
     def iterate_starts(self, after_ms: int) -> Iterator[int]:
         """Yield the start of each period that begins after ``after_ms``."""
-        start_ms = self.find_period(after_ms)[0]
-        while True:
-            start_ms += self.interval_ms
-            yield start_ms
+        return count(self.find_period(after_ms)[1], self.interval_ms)
 
 
 @dataclass(frozen=True, slots=True)

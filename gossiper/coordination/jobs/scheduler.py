@@ -128,7 +128,7 @@ class _Job:
 
 
 class Scheduler:
-    """The local jobs. The layer calls :meth:`step` after every event, when the leaders are final.
+    """The local jobs. The engine calls :meth:`step` after every event, when the leaders are final.
 
     Attributes:
         records: The latest run of each job in the cluster.

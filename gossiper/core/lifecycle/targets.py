@@ -36,11 +36,6 @@ class Outcome(NamedTuple):
     detail: str
     is_permanent: bool = False
 
-    @property
-    def is_absent(self) -> bool:
-        """Whether the target cannot be a member."""
-        return self.is_permanent or self.reason == CONNECTION_REFUSED
-
 
 _STARTING: Final = Outcome("starting", "it is also starting")
 
@@ -113,7 +108,8 @@ class Targets:
 
     def is_absent(self, peer: str) -> bool:
         """Return True if ``peer`` cannot be a member."""
-        return peer in self.outcomes and self.outcomes[peer].is_absent
+        outcome = self.outcomes.get(peer)
+        return outcome is not None and (outcome.is_permanent or outcome.reason == CONNECTION_REFUSED)
 
     def list_unresponsive(self) -> list[str]:
         """Return the targets that have neither replied nor refused the connection."""
