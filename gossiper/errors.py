@@ -1,10 +1,15 @@
 """The exceptions raised by this library. A call that raises one of them leaves the node's state unchanged."""
 
-from typing import Final
+import copyreg
+from typing import Any, Final
 
 
 class GossipError(Exception):
     """The base class of all exceptions that this library raises."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # By default, a copy is created by passing the message to the constructor, which may expect other arguments.
+        return copyreg.__newobj__, (type(self),), {**vars(self), "args": self.args}  # type: ignore[attr-defined]
 
 
 class ConfigError(GossipError):
@@ -20,7 +25,16 @@ class ConfigError(GossipError):
 
 
 class ConfigTypeError(ConfigError, TypeError):
-    """A setting has the wrong type or is unknown."""
+    """A setting has the wrong type or is unknown. Users know it only as a ``ConfigError``."""
+
+    __qualname__ = "ConfigError"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _create_config_type_error, (self.problems,), vars(self)  # That name leads pickle to the base class.
+
+
+def _create_config_type_error(problems: list[str]) -> ConfigTypeError:
+    return ConfigTypeError(problems)
 
 
 class LocalStateError(GossipError):
@@ -48,10 +62,6 @@ class JoinError(GossipError):
 
 class NotRunningError(GossipError):
     """The gossiper has not been started, or has stopped."""
-
-
-class SeedError(GossipError):
-    """A seed file or DNS name did not yield a usable list of seeds."""
 
 
 class CallError(GossipError):
@@ -117,6 +127,15 @@ class UnreachableError(CallError):
     def __init__(self, endpoint: str, message: str, *, may_have_run: bool) -> None:
         self.may_have_run = may_have_run
         super().__init__(endpoint, message)
+
+
+# A traceback shows the classes above under the package from which users import them. Those below are internal.
+for _public_error in (GossipError, ConfigTypeError, *GossipError.__subclasses__(), *CallError.__subclasses__()):
+    _public_error.__module__ = "gossiper"
+
+
+class SeedError(GossipError):
+    """A seed file or DNS name did not yield a usable list of seeds."""
 
 
 #: The ``TransportError.reason`` of a direct call that was not sent, because no connection could be established.

@@ -45,6 +45,8 @@ class BlockingCluster(ClusterBase[Gossiper]):
         [True, False]
     """
 
+    _node_type = Gossiper
+
     def __init__(
         self, *, seed: int = 0, interval_seconds: float = 0.05, cluster_name: str = "test", **config: Any
     ) -> None:

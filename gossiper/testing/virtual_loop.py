@@ -64,9 +64,13 @@ class VirtualTimeError(GossipError):
 class VirtualDeadlockError(VirtualTimeError):
     """The program is deadlocked: no callback is ready and no timer is scheduled."""
 
+    __module__ = "gossiper.testing"
+
 
 class VirtualLimitError(VirtualTimeError):
     """The program exceeded its virtual time limit, or is in a busy loop that keeps time from advancing."""
+
+    __module__ = "gossiper.testing"
 
 
 class _NumberedTask[T](asyncio.Task[T]):
