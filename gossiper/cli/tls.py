@@ -1,15 +1,11 @@
 """The ``gossiper tls`` commands, which create a cluster's certificate authority (CA) and issue certificates."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from gossiper.errors import LocalStateError
 from peerkit.cli import CommandGroup, format_examples, output_option, print_result
-from peerkit.tls.errors import TlsError
 lazy from peerkit.tls.ca import CA_KEY_FILE, create_ca, issue_certificate
 
 #: The longest validity of a certificate, which is that of the CA.
@@ -57,8 +53,7 @@ def tls() -> None:
 @output_option
 def init(*, cluster_name: str, renew: bool, authority: Path, output: str) -> None:
     """Create the certificate authority (CA) of a cluster."""
-    with _translate_tls_errors():
-        create_ca(authority, cluster_name, renew=renew)
+    create_ca(authority, cluster_name, renew=renew)
     key_path = str(authority / CA_KEY_FILE)
     text = f"{key_path} grants access to cluster {cluster_name!r}. Keep it safe; nodes do not need it."
     print_result(output, {"cluster_name": cluster_name, "authority_key": key_path}, text)
@@ -95,21 +90,11 @@ def client(*, name: str, operator: bool, authority: Path, out: Path | None, **op
     _issue(authority, out or authority / name, "operator" if operator else "client", name=name, **options)
 
 
-@contextmanager
-def _translate_tls_errors() -> Iterator[None]:
-    """Re-raise TLS errors as ``LocalStateError``."""
-    try:
-        yield
-    except TlsError as error:
-        raise LocalStateError(str(error)) from None
-
-
 def _issue(
     authority: Path, target: Path, role: str, *, name: str, days: float, output: str, hosts: tuple[str, ...] = ()
 ) -> None:
     if not 0 < days <= _DAYS_MAX:
         raise click.BadParameter(f"expected more than 0 and at most {_DAYS_MAX}, got {days:g}", param_hint="--days")
-    with _translate_tls_errors():
-        identity = issue_certificate(authority, target, role, name=name, hosts=hosts, days=days)
+    identity = issue_certificate(authority, target, role, name=name, hosts=hosts, days=days)
     content = {"directory": str(target), "identity": str(identity), "days": days}
     print_result(output, content, f"{target}: {identity}, valid for {days:g} days")

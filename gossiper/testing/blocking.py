@@ -52,6 +52,7 @@ class BlockingCluster(ClusterBase[Gossiper]):
     ) -> None:
         config = {"acceptable_pause_seconds": ACCEPTABLE_PAUSE_SECONDS, **config}
         super().__init__(seed, interval_seconds, cluster_name, config)
+        self._default_timeout_seconds = max(self._default_timeout_seconds, DEFAULT_TIMEOUT_SECONDS_MIN)
         self._start_lock = threading.Lock()
         """Serializes starts, so that two threads are not given the same endpoint."""
 
@@ -192,10 +193,7 @@ class BlockingCluster(ClusterBase[Gossiper]):
     def _start(
         self, config: GossipConfig, endpoint: str, setup: Callable[[Gossiper], object] | None, *, wait: bool
     ) -> Gossiper:
-        config, options = self._prepare_start(config, endpoint)
-        try:
-            gossiper = Gossiper(config, **options)
-            self._set_up(gossiper, setup)
+        with self._create_node(config, endpoint, setup) as gossiper:
             gossiper.start()
             try:
                 if wait:
@@ -203,14 +201,8 @@ class BlockingCluster(ClusterBase[Gossiper]):
             except BaseException:
                 gossiper.stop()
                 raise
-        finally:
-            self._starting_endpoints.remove(endpoint)
-        self._nodes[gossiper.endpoint] = gossiper
         return gossiper
 
     def _wait(self, list_problems: Callable[[], list[str]], timeout_seconds: float | None) -> None:
         for seconds in self._poll(list_problems, timeout_seconds, time.monotonic):
             time.sleep(seconds)
-
-    def _get_default_timeout_seconds(self) -> float:
-        return max(super()._get_default_timeout_seconds(), DEFAULT_TIMEOUT_SECONDS_MIN)

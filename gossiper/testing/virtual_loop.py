@@ -24,7 +24,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any, Final, NoReturn, Self
 
 from gossiper.core.model.versions import Now
@@ -84,17 +84,6 @@ class _NumberedTask[T](asyncio.Task[T]):
         return self._number
 
 
-class _Selector:
-    """A selector that advances virtual time instead of waiting for sockets."""
-
-    def __init__(self, loop: VirtualEventLoop) -> None:
-        self._loop = loop
-
-    def select(self, timeout: float | None) -> list[Any]:
-        self._loop.advance_time(timeout)
-        return []
-
-
 class VirtualEventLoop(asyncio.BaseEventLoop):
     """An asyncio event loop whose clock jumps to the next timer instead of sleeping.
 
@@ -134,7 +123,8 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
         self._task_count = 0
         self._jobs: dict[asyncio.Future[Any], Callable[[], None]] = {}
         self._clock_resolution = _RESOLUTION_SECONDS
-        self._selector = _Selector(self)
+        self._selector = SimpleNamespace(select=self.advance_time)
+        self.set_task_factory(self._create_numbered_task)
 
     def run_forever(self) -> None:
         """Run until ``stop`` is called. Each log record reaches its handlers immediately, so a test can capture it."""
@@ -223,24 +213,9 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
 
     # -- tasks and threads -------------------------------------------------------------------------------------------
 
-    # The base class returns Task[T], but its signature in typeshed varies between versions.
-    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        """Schedule a coroutine as a task that hashes by its sequence number.
-
-        Args:
-            coro: The coroutine to run.
-            **options: Keyword arguments for :class:`asyncio.Task`, such as ``name`` and ``context``.
-
-        Returns:
-            The new task.
-
-        Raises:
-            RuntimeError: The loop is closed.
-        """
-        if self.is_closed():
-            raise RuntimeError("Event loop is closed")
+    def _create_numbered_task(self, loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:
         self._task_count += 1
-        return _NumberedTask(self._task_count, coro, loop=self, **options)
+        return _NumberedTask(self._task_count, coro, loop=loop, **options)
 
     def call_soon_threadsafe[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
@@ -313,7 +288,7 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
         for job in list(self._jobs.values()):
             job()
 
-    def _process_events(self, event_list: list[Any]) -> None:
+    def _process_events(self, event_list: None) -> None:
         """Do nothing, because a virtual-time loop has no I/O events."""
 
 

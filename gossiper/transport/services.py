@@ -14,6 +14,8 @@ import grpc.aio
 
 #: The context methods that perform network I/O, and must therefore run in the server's event loop.
 _ASYNC_METHODS: Final = frozenset({"abort", "send_initial_metadata"})
+#: The context methods that return the caller's address, names and security properties. Their results are copied.
+_CALLER_METHODS: Final = frozenset({"peer", "peer_identities", "auth_context"})
 #: The context methods that perform no I/O. They are safe to call from another thread, even after the call has finished.
 _THREAD_SAFE_METHODS: Final = frozenset(
     {
@@ -99,23 +101,11 @@ class _RelayedContext:
         self._context = context
         self._loop = loop
         self._requests = requests
-        self._peer: str = context.peer()
-        self._peer_identities: list[bytes] | None = context.peer_identities()
-        self._auth_context: dict[str, list[bytes]] = context.auth_context()
-
-    def peer(self) -> str:
-        """Return the address of the caller."""
-        return self._peer
-
-    def peer_identities(self) -> list[bytes] | None:
-        """Return the names in the caller's certificate, or None without TLS."""
-        return self._peer_identities
-
-    def auth_context(self) -> dict[str, list[bytes]]:
-        """Return the security properties of the connection, such as the caller's certificate."""
-        return self._auth_context
+        self._caller = {name: getattr(context, name)() for name in _CALLER_METHODS}
 
     def __getattr__(self, name: str) -> Any:
+        if name in _CALLER_METHODS:
+            return lambda: self._caller[name]
         if name in _ASYNC_METHODS:
             return lambda *args, **options: self._run_in_server_loop(
                 lambda: getattr(self._context, name)(*args, **options)

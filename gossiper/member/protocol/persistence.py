@@ -25,7 +25,7 @@ import uuid
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
 import xxhash
 
@@ -79,7 +79,7 @@ class HostIdentity:
     host_id: str
 
 
-class MemberFiles:
+class MemberFiles(contextlib.AbstractContextManager["MemberFiles"]):
     """Reads and writes the files in a member's data directory.
 
     The directory is created and locked on first use. Nothing is written after :meth:`close`, because another process
@@ -97,10 +97,6 @@ class MemberFiles:
         self.default_host_id: str | None = None
         """The host id to use instead of a random one, if none is stored or configured."""
         self._identity: HostIdentity | None = None
-
-    def __enter__(self) -> Self:
-        """Return this object. The directory is not locked until it is first used."""
-        return self
 
     def __exit__(self, *_: object) -> None:
         """Unlock the directory."""

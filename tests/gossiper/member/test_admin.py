@@ -12,7 +12,6 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig, UserEvent
-from gossiper.admin import get_resident_memory_bytes
 from gossiper.core.model.messages import Liveness, Opinion
 from gossiper.core.state.hosts import expand_host_id
 from gossiper.explain.explanation import Explanation, HistoryEntry, ObserverHealth, ProbeResult, SuspicionLevel
@@ -25,6 +24,7 @@ from gossiper.member.admin import (
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import run
 from gossiper.v1 import admin_pb2 as pb
+from peerkit.system import get_resident_memory_bytes
 
 INVALID, FAILED = grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION
 

@@ -424,7 +424,7 @@ def test_select_timeout_contract_is_unchanged(loop: VirtualEventLoop) -> None:
         timeouts.append(timeout)
         original_advance_time(timeout)
 
-    loop.advance_time = spy  # type: ignore[method-assign]  # Record the timeouts.
+    loop._selector.select = spy
     loop.call_later(5.0, loop.stop)
     timer = loop.call_later(1.0, print)
     timer.cancel()

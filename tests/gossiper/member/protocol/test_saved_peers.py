@@ -142,13 +142,13 @@ def test_saved_peers_may_share_a_host_id() -> None:
     for order in ([older, newer], [newer, older]):
         saved = SavedPeers()
         saved.add(order, WALL)
-        assert saved.all() == [older, newer]
+        assert saved == {C: older, D: newer}
 
 
 def test_future_last_seen_time_is_clamped_to_now() -> None:
     saved = SavedPeers()
     saved.add([make_saved_peer(seen=WALL + 10**7)], WALL)
-    assert saved.all()[0].seen_seconds == int(WALL)
+    assert [peer.seen_seconds for peer in saved.values()] == [int(WALL)]
     saved.drop_expired(WALL + GONE_EXPIRE_SECONDS)
-    assert saved.all() == []
+    assert saved == {}
     assert WALL - 3600 < round_seen_time(WALL) <= WALL
