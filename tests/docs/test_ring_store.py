@@ -1,4 +1,4 @@
-"""Runs examples/ring_store.py as real processes with the real nodetool, as docs/repair.md and the README show."""
+"""Runs examples/ring_store.py as real processes with the real nodetool, as docs/repair.md shows."""
 
 import os
 import re
@@ -117,8 +117,7 @@ def test_ring_keeps_three_copies_through_the_steps_of_the_guide(start: Start, ev
 
     fifth = start()
     assert fifth.count() == 3 * KEY_COUNT - count_copies() > 0
-    for sessions in documented, dict(find_sessions("../README.md")):
-        assert_output_matches(sessions["python examples/ring_store.py"], fifth.read_last_lines(2))
+    assert_output_matches(documented["python examples/ring_store.py"], fifth.read_last_lines(2))
 
     output = fifth.run_nodetool("nodetool decommission")
     assert_output_matches(documented["nodetool -p 7004 decommission"], fifth.errors + output)

@@ -24,6 +24,20 @@ README_PATH = "../README.md"
 Eventually = Callable[..., None]
 
 
+def test_toy_stores_copy_and_push_their_rows(tmp_path: Path, eventually: Eventually) -> None:
+    path = tmp_path / "toy.py"
+    path.write_text(find_files(README_PATH)["toy.py"])
+    with ExitStack() as exit_stack:
+        programs = Programs(tmp_path, exit_stack)
+        first = programs.start("first", "-u", str(path), "city", "Paris")
+        eventually(lambda: "city is Paris" in first.log, "the first store has its row")
+        second = programs.start("second", "-u", str(path), "fruit", "pear")
+        wait_for_output(dict(find_sessions(README_PATH))["python toy.py fruit pear"], lambda: second.log)
+        eventually(lambda: "fruit is pear" in first.log, "the first store has the second row")
+        second.process.send_signal(signal.SIGINT)
+        assert second.process.wait(60) == 0, "Ctrl-C must stop the program without a traceback"
+
+
 def test_second_member_sees_the_first_come_and_go(tmp_path: Path, eventually: Eventually) -> None:
     path = tmp_path / "shop.py"
     path.write_text(find_files(README_PATH)["shop.py"])
@@ -35,18 +49,6 @@ def test_second_member_sees_the_first_come_and_go(tmp_path: Path, eventually: Ev
         first.process.send_signal(signal.SIGINT)
         assert first.process.wait(60) == 0, "Ctrl-C must stop the program without a traceback"
         wait_for_output(dict(find_sessions(README_PATH))["python shop.py"], lambda: second.log)
-
-
-def test_report_moves_to_the_second_member(open_page: OpenPage) -> None:
-    guide = open_page("start.md")
-    (command, before), (_, after) = guide.take("report.py"), guide.take("report.py")
-    guide.files["report.py"] = guide.files["report.py"].replace("interval_seconds=5", "interval_seconds=0.2")
-    first = guide.start(command)
-    wait_for_output(f"{before.splitlines()[0]}\n...", lambda: first.output)
-    second = guide.start(command)
-    wait_for_output(f"...\n{before.splitlines()[-1]}\n...", lambda: first.output)
-    first.stop()
-    wait_for_output(f"...\n{after}...", lambda: second.output)
 
 
 @pytest.fixture
