@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pages import find_example, find_files
+from pages import ROOT, find_example
 from replicated_dicts import HOUR, Store
 from sharded_nodes import KEYS, ShardedCluster, in_cluster
 
@@ -161,7 +161,7 @@ def test_gateways_relay_a_call_between_pools_that_are_configured_by_variables(
     stack: ExitStack, tmp_path: Path, eventually: Callable[..., None]
 ) -> None:
     wan_addresses = {"east": reserve_address(stack), "west": reserve_address(stack)}
-    source = find_files(PAGE)["gateway.py"]
+    source = (ROOT / "examples" / "gateway.py").read_text()
     source = source.replace("10.1.0.1:7200", wan_addresses["east"]).replace("10.2.0.1:7200", wan_addresses["west"])
     (tmp_path / "gateway.py").write_text(source)
     workers = {}

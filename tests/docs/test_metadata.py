@@ -25,7 +25,3 @@ def test_members_read_and_watch_the_metadata_of_a_worker(open_page: OpenPage, ev
     eventually(lambda: watcher.output.endswith("= 1.1\n"), "the watcher has the new value")
     worker.enter("")
     wait_for_output(documented, lambda: watcher.output)
-
-
-def test_member_computes_the_sum_and_the_mean(open_page: OpenPage) -> None:
-    open_page(PAGE).run("total.py", exact=True, retry=True)

@@ -7,14 +7,13 @@ import sqlite3
 import threading
 import time
 import uuid
-from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import pytest
-from pages import find_example
+from pages import ROOT, find_example
 from replicated_dicts import HOUR, Store, in_cluster, number_rows, start
 
 from antientropy import RepairState, Replicator, next_version
@@ -35,6 +34,14 @@ def load_toy_store(replicator: Replicator) -> dict[str, Any]:
     names: dict[str, Any] = {"replicator": replicator, "threading": threading}
     exec(find_example("own-store.md", 'Gossiper("toy")').partition("g = Gossiper")[0], names)
     return {name: names[name] for name in ("replicator", "rows", "put")}
+
+
+def load_sqlite_functions() -> dict[str, Any]:
+    """Return the functions of the example on SQLite, without starting its member."""
+    source = (ROOT / "examples" / "sqlite_store.py").read_text()
+    names: dict[str, Any] = {}
+    exec(source[source.index("UPSERT_IF_NEWER =") : source.index("def put(")], names)
+    return names
 
 
 def load_offline_recipe(text: str, store: Store) -> dict[str, Any]:
@@ -105,7 +112,7 @@ def test_store_that_has_missed_a_swap_of_unique_values_is_ready_once_both_rows_a
         with closing(sqlite3.connect(":memory:")) as db:
             db.executescript("""CREATE TABLE kv (key PRIMARY KEY, version, value UNIQUE);
                 INSERT INTO kv VALUES ('ann', 1, 'desk 1'), ('bob', 1, 'desk 2'), ('eve', 1, 'desk 3')""")
-            recipe, store = load_recipe("def connect", Iterator=Iterator, Row=tuple, sqlite3=sqlite3), Store({}, HOUR)
+            recipe, store = load_sqlite_functions(), Store({}, HOUR)
             recipe["connect"] = lambda: nullcontext(db)
             store.scan, store.merge = lambda: list(recipe["scan"]()), recipe["merge"]
             await cluster.start_node(setup=store.attach, wait=False)
