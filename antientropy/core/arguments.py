@@ -6,14 +6,14 @@ from types import GenericAlias
 from typing import Any, get_args
 
 
-def check_type(name: str, value: object, expected: Any) -> Any:
+def check_type(name: str, value: object, expected: Any, advice: str = "") -> Any:
     """Return the argument `name` as the `expected` type.
 
     `expected` is a class, a union of classes, or ``tuple[Item, ...]``, to which any iterable but a string is converted.
     NumPy's numbers become Python's, which do not overflow. A bool is not a number.
 
     Raises:
-        TypeError: The value has another type.
+        TypeError: The value has another type. The message ends with `advice`.
     """
     if type(value) is expected:
         return value
@@ -29,4 +29,4 @@ def check_type(name: str, value: object, expected: Any) -> Any:
         if isinstance(value, Integral if expected is int else Real) and expected in {int, float}:
             return expected(value)
     names = " or ".join(kind.__name__ for kind in get_args(expected) or [expected]).replace("NoneType", "None")
-    raise TypeError(f"{name} must be {names}, got {type(value).__name__}")
+    raise TypeError(f"{name} must be {names}, got {type(value).__name__}{advice and f'; {advice}'}")

@@ -26,7 +26,16 @@ def encode_field(field: object) -> bytes:
         return data if decode_field(data) is data else _BYTES + data
     if type(field) is int:
         return b"%b%d" % (_INT, field)
-    raise TypeError(f"keys and values must be str, bytes or int, got {type(field).__name__}")
+    raise TypeError(f"a key must be str, bytes or int, got the {type(field).__name__} {field!r:.200}")
+
+
+def encode_value(key: object, value: object) -> bytes:
+    """Return the encoding of the value of ``key``, as :func:`encode_field` does. A ``TypeError`` names the key."""
+    try:
+        return encode_field(value)
+    except TypeError:
+        problem = f"the value of the key {key!r:.200} must be str, bytes or int, got {type(value).__name__}"
+        raise TypeError(f"{problem}; convert it, for example with json.dumps()") from None
 
 
 def decode_field(data: bytes) -> Field:

@@ -8,6 +8,7 @@ from typing import Final
 
 from prometheus_client import Histogram
 
+from antientropy.core.fields import decode_field
 from antientropy.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from antientropy.sharding.errors import Reason, RequestError
 from antientropy.sharding.limits import KEYS_PER_REQUEST_MAX, REQUEST_BYTES_MAX
@@ -18,14 +19,24 @@ from peerkit.metrics import Metrics
 _DURATION_BUCKETS_SECONDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 
 
-def check_bytes(name: str, data: object, bytes_min: int, bytes_max: int) -> None:
-    """Raise ``RequestError`` unless the key or value ``data`` has the right type and size."""
-    if not isinstance(data, bytes):
-        raise RequestError(f"a {name} must be bytes, got {type(data).__name__}", Reason.INVALID_REQUEST)
-    if not bytes_min <= len(data) <= bytes_max:
-        raise RequestError(
-            f"a {name} must have {bytes_min} to {bytes_max} bytes, got {len(data)}", Reason.INVALID_REQUEST
-        )
+def check_key(key: object) -> None:
+    """Raise ``RequestError`` unless ``key`` has the right type and size."""
+    if not isinstance(key, bytes):
+        raise RequestError(f"a key must be bytes, got the {type(key).__name__} {key!r:.100}", Reason.INVALID_REQUEST)
+    if not 0 < len(key) <= KEY_BYTES_MAX:
+        message = f"a key must have 1 to {KEY_BYTES_MAX} bytes, got {len(key)} in {decode_field(key)!r:.100}"
+        raise RequestError(message, Reason.INVALID_REQUEST)
+
+
+def check_value(key: bytes, value: object) -> None:
+    """Raise ``RequestError`` unless the value of the valid ``key`` has the right type and size."""
+    if not isinstance(value, bytes):
+        problem = f"must be bytes, got {type(value).__name__}"
+    elif len(value) > VALUE_BYTES_MAX:
+        problem = f"must have 0 to {VALUE_BYTES_MAX} bytes, got {len(value)}"
+    else:
+        return
+    raise RequestError(f"the value of the key {decode_field(key)!r:.100} {problem}", Reason.INVALID_REQUEST)
 
 
 def check_keys(keys: Collection[bytes]) -> None:
@@ -34,7 +45,7 @@ def check_keys(keys: Collection[bytes]) -> None:
         message = f"a request may have {KEYS_PER_REQUEST_MAX} keys, got {len(keys)}; send smaller batches"
         raise RequestError(message, Reason.INVALID_REQUEST)
     for key in keys:
-        check_bytes("key", key, 1, KEY_BYTES_MAX)
+        check_key(key)
 
 
 def check_changes(changes: Mapping[bytes, bytes | None]) -> None:
@@ -43,7 +54,7 @@ def check_changes(changes: Mapping[bytes, bytes | None]) -> None:
     size_bytes = 0
     for key, value in changes.items():
         if value is not None:
-            check_bytes("value", value, 0, VALUE_BYTES_MAX)
+            check_value(key, value)
         size_bytes += len(key) + len(value or b"")
     if size_bytes > REQUEST_BYTES_MAX:
         message = f"a write may have {REQUEST_BYTES_MAX} bytes, got {size_bytes}; send smaller batches"

@@ -521,3 +521,16 @@ def test_text_in_another_encoding_is_an_ordinary_foreign_change(tmp_path: Path) 
 def test_no_driver_is_imported() -> None:
     code = "import sys; from antientropy import SqlRowStore; assert not {'sqlite3', 'psycopg'} & sys.modules.keys()"
     subprocess.run([sys.executable, "-c", code], timeout=WAIT_SECONDS, check=True)
+
+
+@on_postgres
+def test_version_that_overflows_its_column_suggests_bigint(database: Database) -> None:
+    def save(rows: list[Any]) -> None:
+        database.execute(*(f"INSERT INTO narrow VALUES ({version})" for _, version, _ in rows))
+
+    database.execute("CREATE TABLE narrow (version INTEGER)")
+    with (
+        ApplicationRowStore(list, lambda _: [], save, print, system_table={}) as store,
+        pytest.raises(RowRejectedError, match=r"integer out of range.*BIGINT"),
+    ):
+        store.put(b"ada", b"", version_min=VERSION)
