@@ -33,14 +33,14 @@ class ReplicaLink:
     Args:
         host_id: The host ID of the member.
         call: A function that calls the method of the given name on the member, within a deadline.
-        exchange_rosters: A function that merges the rosters of both nodes, and returns whether it succeeded.
+        exchange_rosters: A function that merges the rosters of both nodes, and returns a true value if it succeeded.
     """
 
     def __init__(
         self,
         host_id: str,
         call: Callable[[str, Any], Awaitable[Message]],
-        exchange_rosters: Callable[[], Awaitable[bool]],
+        exchange_rosters: Callable[[], Awaitable[object]],
     ) -> None:
         self._host_id = host_id
         self._call = call
@@ -95,7 +95,7 @@ class ReplicaLink:
         return await self._exchanges.submit(None)
 
     async def _exchange_once(self, callers: list[None]) -> list[bool]:
-        return [await self._exchange_rosters()] * len(callers)
+        return [bool(await self._exchange_rosters())] * len(callers)
 
     async def _send_timed(self, operations: list[Operation]) -> list[Result]:
         now = asyncio.get_running_loop().time

@@ -1,10 +1,9 @@
 """The metrics that a sharded store exports in addition to those of the gossiper and the repair service."""
 
-from types import MappingProxyType
 from typing import Final
 
 #: The help text of each metric, keyed by the metric name followed by any label names in braces.
-TEXTS: Final = MappingProxyType(
+TEXTS: Final = frozendict(
     {
         "kvstore_request_seconds{operation}": "A histogram of the duration of client requests, including failed ones. "
         "Its `_count` gives their rate. operation is get, write or scan.",

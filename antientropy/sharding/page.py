@@ -10,10 +10,11 @@ from antientropy.repair.history import FETCH_TIMEOUT_SECONDS
 from antientropy.repair.rpc.reports import encode_report
 from antientropy.repair.rpc.transport import ADMIN_SERVICE
 from antientropy.scheduler import Scheduler
-from antientropy.sharding.admin import AdministeredNode, classify_partitions, describe_member, list_members
+from antientropy.sharding.admin import classify_partitions, describe_member, list_members
+from antientropy.sharding.commands import Commands
+from antientropy.sharding.context import NodeContext
 from antientropy.sharding.core.roster import Member
-from antientropy.sharding.exchange import RosterExchange
-from antientropy.sharding.reporter import Reporter
+from antientropy.sharding.handoff import HandoffStatus
 from antientropy.sharding.ring import SYNCED_FORMAT, SYNCED_KEY
 from antientropy.sharding.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2 as repair_pb
@@ -26,36 +27,16 @@ _LIST_REQUESTS: Final = {
 }
 
 
-class Page:
-    """Reads the data on the event loop that has created this object, for the threads that serve the page."""
+def build_section(commands: Commands, build: Callable[[], Coroutine[None, None, object]]) -> Callable[[], object]:
+    """Return a function for the page's threads that runs ``build`` on this event loop, or returns None after a stop."""
+    loop = asyncio.get_running_loop()
 
-    def __init__(
-        self,
-        node: AdministeredNode,
-        engine: RepairEngine,
-        scheduler: Scheduler,
-        reporter: Reporter,
-        exchange: RosterExchange,
-    ) -> None:
-        self._node, self._engine, self._scheduler = node, engine, scheduler
-        self._reporter, self._exchange, self._loop = reporter, exchange, asyncio.get_running_loop()
-
-    def fetch_repairs(self) -> object:
-        """Return the result of :func:`build_repair_overview`, or None if the node has stopped."""
-        return self._fetch(lambda: build_repair_overview(self._engine, self._scheduler))
-
-    def fetch_ring(self) -> object:
-        """Return the result of :func:`build_ring_overview`, or None if the node has stopped."""
-
-        async def build() -> object:
-            return build_ring_overview(self._node, self._reporter.lasting_blocker, self._exchange.lagged_at)
-
-        return self._fetch(build)
-
-    def _fetch(self, build: Callable[[], Coroutine[None, None, object]]) -> object:
-        if not self._node.commands.is_started:  # A page that is still open outlives the node, and possibly its loop.
+    def fetch() -> object:
+        if not commands.is_started:  # A page that is still open outlives the node, and possibly its loop.
             return None
-        return asyncio.run_coroutine_threadsafe(build(), self._loop).result(_OVERVIEW_TIMEOUT_SECONDS)
+        return asyncio.run_coroutine_threadsafe(build(), loop).result(_OVERVIEW_TIMEOUT_SECONDS)
+
+    return fetch
 
 
 async def build_repair_overview(engine: RepairEngine, scheduler: Scheduler) -> dict[str, Any]:
@@ -121,10 +102,11 @@ def _describe_repair(repair: repair_pb.RepairInfo) -> dict[str, object]:
     }
 
 
-def build_ring_overview(node: AdministeredNode, blocker: str, lagged_at: Mapping[str, float]) -> dict[str, object]:
+def build_ring_overview(
+    node: NodeContext, handoff: HandoffStatus, blocker: str, lagged_at: Mapping[str, float]
+) -> dict[str, object]:
     """Return JSON-compatible data about each member's partitions and need for a repair, and ``blocker``."""
-    roster, handoff = node.roster, node.status()
-    members, live_members = [], set(filter(node.is_member_alive, roster.members))
+    roster, members, live_members = node.ring.roster, [], node.ring.find_live_members()
     for member in list_members(roster):
         description = describe_member(node, member)
         members.append(
@@ -144,7 +126,7 @@ def build_ring_overview(node: AdministeredNode, blocker: str, lagged_at: Mapping
         "members": members,
         "lost": roster.find_lost_partitions(),
         "unavailable": [number for number, view in enumerate(roster.views) if not view.is_available(live_members)],
-        "blocker": node.failure or blocker,
+        "blocker": blocker,
         "rows_streamed": handoff.rows_streamed,
         "rows_dropped": handoff.rows_dropped,
         "rows_per_second": handoff.rows_per_second,
@@ -152,7 +134,7 @@ def build_ring_overview(node: AdministeredNode, blocker: str, lagged_at: Mapping
     }
 
 
-def _needs_repair(node: AdministeredNode, member: Member, lagged_at: float) -> bool:
+def _needs_repair(node: NodeContext, member: Member, lagged_at: float) -> bool:
     """Return True if ``member`` reports a partition that has had no complete repair since ``lagged_at``.
 
     The repair history cannot answer that, because it is lost with its coordinator and with each change of the replicas.

@@ -1,6 +1,6 @@
 """The ``kvstore.v1.ClusterService``, through which nodes exchange rosters and reach each other's replicas."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from google.protobuf.message import Message
@@ -16,10 +16,10 @@ class ClusterHandler:
     """Passes each call of a peer to the part of the node that handles it.
 
     Args:
-        handlers: The handler of each method of ``CLUSTER_SERVICE``, by name.
+        **handlers: The handler of each method of ``CLUSTER_SERVICE``, by name.
     """
 
-    def __init__(self, handlers: Mapping[str, Callable[[Any], Awaitable[Message]]]) -> None:
+    def __init__(self, **handlers: Callable[[Any], Awaitable[Message]]) -> None:
         self.handlers: Final = handlers
         self._is_stopped = False
         self._errors = ErrorTranslator("cluster", lambda: self._is_stopped)

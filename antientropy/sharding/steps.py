@@ -7,10 +7,9 @@ from typing import Final
 
 from antientropy.errors import AntiEntropyError, StoreClosedError, StoreCorruptError, StoreError, StoreInUseError
 from antientropy.sharding.commands import Commands
-from antientropy.sharding.errors import ShardedStoreError
+from antientropy.sharding.context import NodeContext
 from antientropy.sharding.reporter import Reporter
-from antientropy.sharding.ring import Ring
-from gossiper import AsyncGossiper, GossipError
+from gossiper import GossipError
 from peerkit.logs import LogLimiter, get_logger
 
 logger = get_logger(__name__)
@@ -26,11 +25,9 @@ type Step = Callable[[], Awaitable[None]]
 class Steps:
     """Runs the steps of one node. Unless ``outlasts_outages`` is set, a failure of the store ends its start."""
 
-    def __init__(
-        self, ring: Ring, commands: Commands, reporter: Reporter, gossiper: AsyncGossiper, *, outlasts_outages: bool
-    ) -> None:
-        self._ring, self._commands, self._reporter = ring, commands, reporter
-        self._interval_seconds, self._outlasts_outages = gossiper.config.interval_seconds, outlasts_outages
+    def __init__(self, context: NodeContext, commands: Commands, reporter: Reporter, *, outlasts_outages: bool) -> None:
+        self._ring, self._commands, self._reporter = context.ring, commands, reporter
+        self._interval_seconds, self._outlasts_outages = context.gossiper.config.interval_seconds, outlasts_outages
         self._log_limiter = LogLimiter()
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -78,7 +75,7 @@ class Steps:
         digest = ring.digest
         try:
             await step()
-        except (AntiEntropyError, GossipError, ShardedStoreError) as error:
+        except (AntiEntropyError, GossipError) as error:
             self._log_limiter.log(logger, logging.WARNING, step, "a background task failed; retrying: %s", error)
         except Exception:  # A bug must not stop the handoff for good.
             logger.exception("unexpected error in a background task; retrying")

@@ -653,7 +653,8 @@ async def test_restarted_node_counts_every_member_among_those_that_may_have_lagg
 async def test_member_needs_a_repair_until_all_of_its_partitions_have_had_one(cluster: ShardedCluster) -> None:
     async def list_marks(observer: int) -> list[str]:
         await asyncio.sleep(5)
-        overview: Any = build_ring_overview(cluster[observer], "", cluster[observer]._exchange.lagged_at)
+        node = cluster[observer]
+        overview: Any = build_ring_overview(node._context, node.status(), "", node._exchange.lagged_at)
         return [member["endpoint"] for member in overview["members"] if member["needs_repair"]]
 
     async def repair(*ranges: TokenRange) -> None:
