@@ -68,18 +68,6 @@ class Window:
         return (second_of_day - self.start) % DAY_SECONDS < ((self.end - self.start) % DAY_SECONDS or DAY_SECONDS)
 
 
-def is_in_windows(windows: Sequence[Window], second_of_day: float) -> bool:
-    """Return True if any window is open at `second_of_day`, or if there are no windows."""
-    return not windows or any(window.contains(second_of_day) for window in windows)
-
-
-def seconds_until_open(windows: Sequence[Window], second_of_day: float) -> float:
-    """Return the number of seconds until the next window opens, or 0 if one is open."""
-    if is_in_windows(windows, second_of_day):
-        return 0.0
-    return min((window.start - second_of_day) % DAY_SECONDS for window in windows)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SchedulerSettings:
     """The settings for a node's automatic repairs.
@@ -235,11 +223,13 @@ class RepairSchedule:
         return start_at if start_at >= earliest_start else self._next_open_time(earliest_start, utc_offset)
 
     def _next_open_time(self, at: float, utc_offset: float) -> float:
-        return at + seconds_until_open(self.windows, (at + utc_offset) % DAY_SECONDS)
+        if self.is_in_window(at, utc_offset):
+            return at
+        return at + min((window.start - (at + utc_offset) % DAY_SECONDS) % DAY_SECONDS for window in self.windows)
 
     def is_in_window(self, now: float, utc_offset: float = 0.0) -> bool:
         """Return True if repairs may start at this time of day."""
-        return is_in_windows(self.windows, (now + utc_offset) % DAY_SECONDS)
+        return not self.windows or any(window.contains((now + utc_offset) % DAY_SECONDS) for window in self.windows)
 
     def is_stalled(self, state: RangeState, now: float) -> bool:
         """Return True if the range has gone unrepaired for longer than its period."""
