@@ -15,7 +15,8 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tombstones import find_expired
 from antientropy.errors import RowRejectedError
 from antientropy.limits import CHUNK_TOKENS, KEY_BYTES_MAX, ROWS_PER_SLICE
-from antientropy.stores.base import RowStore, check_row
+from antientropy.stores.base import RowStore
+from antientropy.stores.enforcement import check_row
 from antientropy.stores.source import RowSource, iter_batches
 
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from antientropy.config import RepairConfig
 from antientropy.core import tombstones
-from antientropy.core.tokens import PARTITION_LEVEL, PartitionMask, TokenRange, node_range, overlapping_partitions
+from antientropy.core.tokens import PARTITION_RANGES, PartitionMask, TokenRange, overlapping_partitions
 from antientropy.core.tombstones import Versions, Watermarks
 from antientropy.errors import PeerMessageError, StaleReplicaError, StoreCorruptError
 from antientropy.stores.base import RowStore
@@ -86,9 +86,7 @@ class WatermarkStore:
             if self._store.row_count and is_empty.any():
                 with closing(self._store.read()) as reader:
                     for partition in np.flatnonzero(is_empty).tolist():
-                        is_empty[partition] = not any(
-                            map(len, reader.digests([node_range(PARTITION_LEVEL, partition)]))
-                        )
+                        is_empty[partition] = not any(map(len, reader.digests([PARTITION_RANGES[partition]])))
             self._ledger.withdraw(partitions)
             self._save(fenced, fenced.with_empty(is_empty))
 
@@ -147,7 +145,7 @@ class WatermarkStore:
             before = self.read()
             if not (ranges and as_of):
                 return before
-            after = before.with_fence(as_of, np.any([overlapping_partitions(part) for part in ranges], axis=0))
+            after = before.with_fence(as_of, overlapping_partitions(*ranges))
             self._save(before, after)
             partitions = np.any([tombstones.whole_partitions(part) for part in ranges], axis=0)
             self._ledger.join(repair, partitions, as_of, self._clock())

@@ -14,8 +14,9 @@ from antientropy.core.rows import Row, RowBatch, RowDigests
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import StoreCorruptError, StoreError
 from antientropy.limits import COPY_BATCH_BYTES, DIGESTS_PER_CHUNK_MAX, ROWS_PER_SLICE
-from antientropy.stores.base import RowHeader, StoreReader
 from antientropy.stores.database import Database, Found, describe_invalid_row
+from antientropy.stores.source import StoreReader
+from antientropy.stores.transaction import RowHeader
 
 #: The memory for the overwritten rows of one snapshot. Beyond it, reading such a row fails.
 _KEPT_BYTES_MAX: Final = 64 * 1024 * 1024

@@ -16,11 +16,11 @@ from antientropy.core.fields import decode_field
 from antientropy.core.row_index import HEADER, RowIndex, get_fingerprint
 from antientropy.core.rows import Row
 from antientropy.errors import RowRejectedError, StoreCorruptError, StoreError
-from antientropy.stores.base import RowHeader
 from antientropy.stores.database import Found
 from antientropy.stores.table.blame import Blame
 from antientropy.stores.table.keys import TYPE_ADVICE, KeyColumn
 from antientropy.stores.table.state import Table, explain_mismatch, is_found, to_header
+from antientropy.stores.transaction import RowHeader
 
 Change = tuple[bytes | None, bytes | None]
 """The old and the new record of a key."""
