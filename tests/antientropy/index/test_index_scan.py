@@ -14,7 +14,8 @@ from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import ALL_TOKENS
 from antientropy.index import build
 from antientropy.index.replica import Replica
-from antientropy.stores.base import RowStore, StoreReader
+from antientropy.stores.base import RowStore
+from antientropy.stores.source import StoreReader
 
 FULL = TokenRange.full()
 ROW_COUNT = 500

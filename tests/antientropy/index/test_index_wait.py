@@ -11,7 +11,7 @@ from repair_cluster import join_messages, make_rows, memory_cluster, run_repair
 from antientropy import MemoryRowStore, RepairState, StoreError, limits
 from antientropy.repair.coordinator import session
 from antientropy.repair.participant import validation
-from antientropy.stores.base import StoreReader
+from antientropy.stores.source import StoreReader
 from peerkit.rpc.fake_network import Crossing
 
 

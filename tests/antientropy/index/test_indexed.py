@@ -25,9 +25,9 @@ from antientropy.errors import StoreClosedError
 from antientropy.index.replica import EPOCH_KEY, Replica
 from antientropy.index.snapshot import ReplicaSnapshot
 from antientropy.limits import PENDING_CHANGES_MAX
-from antientropy.stores.base import StoreReader
 from antientropy.stores.memory import MemoryReader
 from antientropy.stores.row_io import read_rows
+from antientropy.stores.source import StoreReader
 
 FULL = TokenRange.full()
 Store = MemoryRowStore | LmdbRowStore

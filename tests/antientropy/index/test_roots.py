@@ -17,8 +17,8 @@ from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import ALL_TOKENS, TOKEN_MAX, node_range
 from antientropy.index.replica import Replica
 from antientropy.limits import RANGES_PER_REPAIR_MAX
-from antientropy.stores.base import StoreReader
 from antientropy.stores.memory import MemoryReader
+from antientropy.stores.source import StoreReader
 
 PARTITION_RANGES = [node_range(2, partition) for partition in range(256)]
 
