@@ -8,7 +8,7 @@ from antientropy.sharding.errors import ShardedStoreError
 REASON_KEY: Final = "kvstore-reason"
 
 KvStoreError: TypeAlias = ShardedStoreError
-"""A request or a command failed. The ``kvstore`` command exits with its ``exit_status``, or with 1 if it has none."""
+"""A request or a command failed. This is another name for ``antientropy.ShardedStoreError``, which tracebacks show."""
 
 
 class StartError(KvStoreError):
