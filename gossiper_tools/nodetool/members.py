@@ -131,12 +131,6 @@ class Member:
         return self.status != "BOOT" and self.values.get("HEALTH", "serving").partition(",")[0] == "serving"
 
     @property
-    def is_starting(self) -> bool:
-        """Whether this is a sharded node that is joining, or has just restarted and not reported its health yet."""
-        # A sharded node publishes its first load after it has opened its store and reported its health.
-        return self.state[1] == "joining" or (self.ring_member is not None and self.load_bytes is None)
-
-    @property
     def health_reason(self) -> str | None:
         """The reason why the member cannot serve requests, or None if it is serving or gave no reason."""
         if self.serving:

@@ -19,6 +19,7 @@ from gossiper_tools.nodetool.members import (
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
     format_bytes,
+    format_endpoints,
     format_table,
     get_terminal_width,
     message_to_dict,
@@ -61,11 +62,6 @@ class StatusView:
     def alive_count(self) -> int:
         """The number of members that the queried node considers alive, including itself."""
         return sum(member.alive for member in self.members)
-
-    @property
-    def serving_count(self) -> int:
-        """The number of live members that keep rows of a sharded store, have finished joining, and are serving."""
-        return sum(each.is_sharded and each.alive and each.serving and not each.is_starting for each in self.members)
 
 
 def format_status(view: StatusView, *, color: bool, width: int | None) -> str:
@@ -220,6 +216,36 @@ def _fetch_status(options: Options, keyspace: str) -> StatusView:
     return StatusView(view, info, list_members(view), compute_ownership(replica, view), reason)
 
 
+def _explain_uncounted(member: Member, *, is_sharded: bool) -> str:
+    """Return the reason why ``--wait-alive`` does not count ``member``, or an empty string if it does."""
+    if not member.alive:
+        return f"{member.liveness[1]}; see 'nodetool why'"
+    if not is_sharded:
+        return ""
+    # A script goes on to send requests, or to stop the next node, so a sharded node must have its rows.
+    if not member.is_sharded:
+        return "keeps no rows of the sharded store, so lower --wait-alive"
+    if not member.serving:
+        return f"not serving: {escape_unprintable(member.health_reason or '(no reason)')}"
+    if member.state[1] == "joining":
+        return "still joining; see 'nodetool netstats'"
+    # A sharded node publishes its first load after it has opened its store and reported its health.
+    return "still opening its store" if member.ring_member is not None and member.load_bytes is None else ""
+
+
+def _describe_shortfall(members: Sequence[Member], required_count: int) -> str:
+    """Return an empty string if ``required_count`` members count, and otherwise name the others with their reasons."""
+    is_sharded = any(member.is_sharded for member in members)
+    endpoints: dict[str, list[str]] = {}
+    for member in members:
+        endpoints.setdefault(_explain_uncounted(member, is_sharded=is_sharded), []).append(member.endpoint)
+    if (count := len(endpoints.pop("", ()))) >= required_count:
+        return ""
+    others = ", ".join(f"{format_endpoints(names)} ({reason})" for reason, names in endpoints.items())
+    cause = f"not counted: {others}" if others else "the queried node knows no other members, so check their seeds"
+    return f"{count} of {required_count} nodes are {'serving' if is_sharded else 'alive'}; {cause}"
+
+
 def _wait_alive(
     options: Options, keyspace: str, alive_count: int, wait_seconds: float
 ) -> tuple[StatusView | None, str]:
@@ -233,13 +259,9 @@ def _wait_alive(
             view = _fetch_status(
                 replace(options, timeout_seconds=min(options.timeout_seconds, remaining_seconds)), keyspace
             )
-            # A script goes on to send requests, or to stop the next node, so a sharded node must have its rows.
-            is_sharded = any(member.is_sharded for member in view.members)
-            count, state = (view.serving_count, "serving") if is_sharded else (view.alive_count, "alive")
-            error_message = f"{count} of {alive_count} nodes are {state}"
             if not view.info.gossip_active:
                 error_message = "gossip is off on the queried node, so it cannot determine which nodes are alive"
-            elif count >= alive_count:
+            elif not (error_message := _describe_shortfall(view.members, alive_count)):
                 return view, ""
         except UnreachableError as error:
             error_message = error.message.rstrip(".")

@@ -78,7 +78,7 @@ async def test_wait_alive_waits_for_a_node_that_gossips_but_has_not_opened_its_s
     result = await nodes.nodetool(a, "status", "--wait-alive=2", "--wait-seconds=2")
     may_continue.set()
     await start
-    result.assert_error(1, "1 of 2")
+    result.assert_error(1, "1 of 2", f"{nodes.get_address('b')} (")
 
 
 async def test_page_has_the_schedule_of_a_node_that_has_just_received_its_ranges(nodes: InProcessNodes) -> None:
