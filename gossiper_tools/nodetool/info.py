@@ -170,7 +170,7 @@ def info(options: Options) -> None:
         node_info = node.query("GetNodeInfo")
         local_member = _find_local_member(node.query("GetClusterView"), node.describe_ring())
         replicas = node.describe_replicas()
-        summaries = node.try_summarize_repairs() if replicas else None
+        summaries = node.try_repair("SummarizeRepairs") if replicas else None
     replica_summaries = [ReplicaSummary.from_responses(replica, summaries) for replica in replicas]
     text = format_info(node_info, local_member, replica_summaries)
     options.show(info_to_json(node_info, local_member, replica_summaries), text)

@@ -230,14 +230,14 @@ def ring(options: Options, keyspace: str, *, unsettled: bool) -> None:
 
 def _parse_key(text: str, *, is_hex: bool, is_integer: bool) -> Key:
     if is_hex and is_integer:
-        raise click.UsageError("--hex and --int are mutually exclusive", click.get_current_context())
+        raise click.UsageError("--hex and --int are mutually exclusive")
     try:
         if is_hex:
             return bytes.fromhex(text.removeprefix("0x"))
         return int(text) if is_integer else text
     except ValueError:
         expected = "a hexadecimal key" if is_hex else "an integer"
-        raise click.UsageError(f"{text!r} is not {expected}", click.get_current_context()) from None
+        raise click.UsageError(f"{text!r} is not {expected}") from None
 
 
 def _check_key_type(key: Key, *, is_typed: bool) -> None:
@@ -270,7 +270,7 @@ def getendpoints(options: Options, words: tuple[str, ...], *, is_hex: bool, is_i
     lost, or if the cluster has not been created.
     """  # noqa: DOC501 - This docstring is the --help text.
     if len(words) > 3:
-        raise click.UsageError(f"unexpected argument {words[3]!r}", click.get_current_context())
+        raise click.UsageError(f"unexpected argument {words[3]!r}")
     keyspace = words[0] if len(words) > 1 else ""
     key = _parse_key(words[-1], is_hex=is_hex, is_integer=is_integer)
     with connect(options, keyspace=keyspace) as node:

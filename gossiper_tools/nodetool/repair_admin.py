@@ -106,7 +106,7 @@ def cancel(options: Options, *, repair_id: str, cancel_all: bool) -> None:
     only handles the rest.
     """  # noqa: DOC501 - This docstring is the --help text.
     if bool(repair_id) == cancel_all:
-        raise click.UsageError("specify either one repair ID or --all", click.get_current_context())
+        raise click.UsageError("specify either one repair ID or --all")
     with connect(options, keyspace="", must_be_unique=True) as node:
         cancelled_repairs = node.call_repair("CancelRepairs", repair_id=repair_id, all=cancel_all).cancelled
     lines = [

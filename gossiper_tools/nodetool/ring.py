@@ -56,6 +56,11 @@ def is_complete(replica: PartitionReplica) -> bool:
     return get_enum_name(replica, "state") == "complete"
 
 
+def count_readable_copies(partition: Partition) -> int:
+    """Return the number of live replicas that have all rows of ``partition``."""
+    return sum(replica.alive and is_complete(replica) for replica in partition.replicas)
+
+
 def list_unadopted_members(view: DescribeRingResponse) -> list[str]:
     """Return the endpoints of the members that have yet to adopt the replication factor, which is then changing."""
     endpoints = (member.endpoint for member in view.members if member.replication_factor != view.replication_factor)
@@ -137,11 +142,7 @@ def list_ring_warnings(view: DescribeRingResponse) -> list[str]:
         )
     if unavailable := [entry for entry in view.partitions if not entry.has_quorum]:
         warnings.append(_describe_missing_quorum(view, unavailable))
-    unreadable_count = sum(
-        not entry.lost and not any(replica.alive and is_complete(replica) for replica in entry.replicas)
-        for entry in view.partitions
-    )
-    if unreadable_count:
+    if unreadable_count := sum(not entry.lost and not count_readable_copies(entry) for entry in view.partitions):
         warnings.append(f"no live node has a complete copy of {format_count(unreadable_count, 'partition')}")
     staying = _list_staying_members(view)
     if len(staying) < view.replication_factor:

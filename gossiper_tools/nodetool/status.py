@@ -206,12 +206,12 @@ def _fetch_status(options: Options, keyspace: str) -> StatusView:
             shares = {entry.endpoint: entry.owned_count / len(ring.partitions) for entry in ring.members}
             ownership = {member.endpoint: shares.get(member.endpoint, 0.0) for member in members}
             return StatusView(view, info, members, ownership, "", ring)
-        if keyspace:
-            replica, reason = node.call_repair("DescribeReplica", keyspace=keyspace), ""
-        else:
-            replica, reason = node.try_describe_replica()
-    if replica is None:
-        return StatusView(view, info, list_members(view), {}, reason)
+        try:
+            replica = node.call_repair("DescribeReplica", keyspace=keyspace)
+        except NodetoolError as error:
+            if keyspace:
+                raise
+            return StatusView(view, info, list_members(view), {}, error.message)
     reason = "the application places the ranges, and each node knows only its own"
     return StatusView(view, info, list_members(view), compute_ownership(replica, view), reason)
 
@@ -306,9 +306,9 @@ def status(
     Ownership refers to KEYSPACE, which is optional if there is only one.
     """  # noqa: DOC501 - This docstring is the --help text.
     if wait_seconds is not None and wait_alive is None:
-        raise click.UsageError("--wait-seconds requires --wait-alive", click.get_current_context())
+        raise click.UsageError("--wait-seconds requires --wait-alive")
     if watch and wait_alive is not None:
-        raise click.UsageError("--watch and --wait-alive are mutually exclusive", click.get_current_context())
+        raise click.UsageError("--watch and --wait-alive are mutually exclusive")
 
     def render(view: StatusView) -> tuple[dict[str, Any], str]:
         text = format_status(view, color=should_use_color(sys.stdout), width=get_terminal_width(sys.stdout))

@@ -53,7 +53,8 @@ class Site:
     def repair(self, name: str, ranges: Iterable[TokenRange] = ()) -> None:
         token_ranges = [(part.first, part.last) for part in ranges]
         with NodeClient("127.0.0.1", int(self.nodes[name].port), 60, SecuritySettings()) as admin:
-            *_, update = admin.start_repair(120, mode="repair", keyspace="kv", token_ranges=token_ranges)
+            ranges = [{"first": first, "last": last} for first, last in token_ranges]
+            *_, update = admin.follow("Repair", 120, keyspace="kv", token_ranges=ranges)
         assert update.state == REPAIR_STATE_COMPLETED
 
     def expect_marks(self, *names: str) -> None:
