@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Final, TextIO
 
 import click
@@ -32,12 +32,6 @@ def should_use_color(stream: TextIO) -> bool:
     return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
-def add_timestamp(message: str, timestamp: datetime) -> str:
-    """Prefix a message with the local time in Cassandra's format: ``[2026-01-02 03:04:05,678] message``."""
-    local_time = timestamp.astimezone()
-    return f"[{local_time:%Y-%m-%d %H:%M:%S},{local_time.microsecond // 1000:03d}] {message}"
-
-
 class ProgressDisplay:
     """The destination of an operation's progress. Create it with :func:`open_display`."""
 
@@ -54,9 +48,10 @@ class ProgressDisplay:
         self._written_at = time.monotonic()
 
     def write(self, message: str) -> None:
-        """Print a permanent line with a timestamp."""
+        """Print a permanent line with the local time in Cassandra's format: ``[2026-01-02 03:04:05,678] message``."""
         self._written_at = time.monotonic()
-        self._write_line(add_timestamp(message, datetime.now(tz=UTC)))
+        now = datetime.now().astimezone()
+        self._write_line(f"[{now:%Y-%m-%d %H:%M:%S},{now.microsecond // 1000:03d}] {message}")
 
     def update(self, phase: str, fraction: float, amounts: str, activity: str) -> None:
         """Show the current progress.

@@ -29,17 +29,12 @@ OUTDATED_INTERVALS: Final = 10
 def format_gossipinfo(view: GetClusterViewResponse) -> str:
     """Format ``gossipinfo`` as Cassandra does: each address, followed by its indented states."""
     lines = []
-    for endpoint in sorted(view.endpoints, key=lambda endpoint: address_sort_key(endpoint.endpoint)):
-        lines += [
-            escape_unprintable(endpoint.endpoint),
-            f"  generation:{endpoint.generation}",
-            f"  heartbeat:{endpoint.heartbeat}",
-        ]
-        for state in sorted(endpoint.states, key=lambda state: _state_sort_key(state.key)):
-            lines.append(f"  {escape_unprintable(state.key)}:{state.version}:{escape_unprintable(state.value)}")
+    for endpoint in view.endpoints:
+        lines += [endpoint.endpoint, f"  generation:{endpoint.generation}", f"  heartbeat:{endpoint.heartbeat}"]
+        lines += [f"  {state.key}:{state.version}:{state.value}" for state in endpoint.states]
     if _has_outdated_heartbeats(view):
         lines += ["", "Note: with monitors, the heartbeat of a live member advances only on the node that watches it."]
-    return "\n".join(lines) + "\n"
+    return "\n".join(map(escape_unprintable, lines)) + "\n"
 
 
 def _has_outdated_heartbeats(view: GetClusterViewResponse) -> bool:
@@ -60,12 +55,10 @@ def _state_sort_key(key: str) -> tuple[int, str]:
 def gossipinfo_to_json(view: GetClusterViewResponse) -> dict[str, Any]:
     """Return the JSON output of ``gossipinfo``."""
     content = message_to_dict(view)
-    content["endpoints"].sort(key=lambda endpoint: address_sort_key(endpoint["endpoint"]))
     for endpoint in content["endpoints"]:
         endpoint["generation_time"] = format_rfc3339(endpoint["generation"])
         endpoint["interval_seconds"] = endpoint.pop("interval_ms") / 1000
         endpoint["liveness"] = endpoint["liveness"] or "unknown"
-        endpoint["states"].sort(key=lambda state: _state_sort_key(state["key"]))
     return content
 
 
@@ -80,4 +73,7 @@ def gossipinfo(options: Options) -> None:
     """
     with connect(options) as node:
         view = node.query("GetClusterView")
+    view.endpoints.sort(key=lambda endpoint: address_sort_key(endpoint.endpoint))
+    for endpoint in view.endpoints:
+        endpoint.states.sort(key=lambda state: _state_sort_key(state.key))
     options.show(gossipinfo_to_json(view), format_gossipinfo(view))

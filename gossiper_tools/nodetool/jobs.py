@@ -7,7 +7,6 @@ import click
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import format_table, message_to_dict
 from gossiper_tools.nodetool.repair_report import format_age, format_due_time, format_rough_duration
-from peerkit.logs import escape_unprintable
 lazy from gossiper.v1.admin_pb2 import JobView
 
 _TITLES: Final = ("Role", "Leader", "Last run", "Outcome", "Attempt", "Next run", "Overdue")
@@ -15,10 +14,10 @@ _TITLES: Final = ("Role", "Leader", "Last run", "Outcome", "Attempt", "Next run"
 
 def _format_cells(job: JobView, now: float) -> list[str]:
     return [
-        escape_unprintable(job.role),
-        escape_unprintable(job.leader) or "(none)",
+        job.role,
+        job.leader or "(none)",
         format_age(job.started_at, now) if job.started_at else "-",
-        escape_unprintable(job.outcome) or "-",
+        job.outcome or "-",
         str(job.attempt or "-"),
         format_due_time(job.next_run_at, now) if job.next_run_at else "-",
         format_rough_duration(job.overdue_seconds) if job.overdue_seconds else "-",

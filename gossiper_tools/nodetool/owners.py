@@ -4,9 +4,8 @@ A placement only names the owners. Its output therefore lacks the fields about q
 """
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 import click
 
@@ -18,6 +17,7 @@ from gossiper_tools.nodetool.render import (
     format_endpoints,
     format_table,
     get_enum_name,
+    join_with_notes,
     message_to_dict,
 )
 from gossiper_tools.nodetool.repair_report import TOKENS_PER_PARTITION
@@ -29,23 +29,18 @@ lazy from antientropy.sharding.v1.admin_pb2 import (
     Partition,
     PartitionReplica,
 )
-lazy from gossiper_tools.nodetool.connection import NodeClient
-
-if TYPE_CHECKING:  # A dataclass would load the module behind a lazy name.
-    from antientropy.v1.admin_pb2 import DescribePlacementResponse
+lazy from antientropy.v1.admin_pb2 import DescribePlacementResponse
 
 _COLUMNS: Final = ("Partition", "First token", "Owners")
 
 
 def _format_page(keyspace: str, factor: str, table: Sequence[str], warnings: Sequence[str]) -> str:
     lines = [f"Keyspace: {escape_unprintable(keyspace)}", f"Replication factor: {factor}", "", *table]
-    if warnings:
-        lines += ["", *(f"Note: {warning}" for warning in warnings)]
-    return "\n".join(lines)
+    return join_with_notes(lines, warnings, "Note: ")
 
 
-def _warn_of_states(partition: int, replicas: Iterable[str]) -> None:
-    click.echo(f"nodetool: partition {partition} is currently on {', '.join(replicas)}", err=True)
+def _warn_of_states(partition: int, replicas: str) -> None:
+    click.echo(f"nodetool: partition {partition} is currently on {escape_unprintable(replicas)}", err=True)
 
 
 # --- a sharded store ---
@@ -56,7 +51,7 @@ def _format_replica(replica: PartitionReplica) -> str:
     state = get_enum_name(replica, "state")
     remarks = [] if state == "complete" else ["pending" if state == "none" else str(state)]
     remarks += [] if replica.alive else ["down"]
-    return escape_unprintable(replica.endpoint) + (f" ({', '.join(remarks)})" if remarks else "")
+    return replica.endpoint + (f" ({', '.join(remarks)})" if remarks else "")
 
 
 def _is_settled(partition: Partition) -> bool:
@@ -118,90 +113,74 @@ def _show_sharded_endpoints(options: Options, response: GetEndpointsResponse, ke
             f"partition {partition.partition} is lost, so no node holds this key; see 'nodetool status'"
         )
     if not options.json and not _is_settled(partition):
-        _warn_of_states(partition.partition, map(_format_replica, replicas))
+        _warn_of_states(partition.partition, ", ".join(map(_format_replica, replicas)))
 
 
 # --- A placement ---
 
 
-@dataclass(frozen=True)
-class _Placement:
-    """The owners of all partitions, as one node names them."""
-
-    view: DescribePlacementResponse
-    has_gossip: bool
-
-    def list_owners(self, partition: int) -> list[str]:
-        return list(self.view.partitions[partition].owners)
-
-    def has_down_owner(self, partition: int) -> bool:
-        return any(owner in self.view.down for owner in self.list_owners(partition))
-
-    def format_owners(self, partition: int) -> list[str]:
-        return [
-            escape_unprintable(owner) + (" (down)" if owner in self.view.down else "")
-            for owner in self.list_owners(partition)
-        ]
-
-    def member_to_json(self, endpoint: str) -> dict[str, Any]:
-        return {"endpoint": endpoint, "alive": endpoint not in self.view.down if self.has_gossip else None}
-
-    def partition_to_json(self, partition: int) -> dict[str, Any]:
-        return {
-            "partition": partition,
-            "first_token": partition * TOKENS_PER_PARTITION,
-            "last_token": (partition + 1) * TOKENS_PER_PARTITION - 1,
-            "replicas": [self.member_to_json(owner) | {"owner": True} for owner in self.list_owners(partition)],
-        }
+def _member_to_json(view: DescribePlacementResponse, endpoint: str, *, has_gossip: bool) -> dict[str, Any]:
+    return {"endpoint": endpoint, "alive": endpoint not in view.down if has_gossip else None}
 
 
-def _fetch_placement(node: NodeClient, keyspace: str) -> _Placement:
-    return _Placement(node.describe_placement(keyspace), node.has_gossip())
+def _partition_to_json(view: DescribePlacementResponse, number: int, *, has_gossip: bool) -> dict[str, Any]:
+    owners = view.partitions[number].owners
+    return {
+        "partition": number,
+        "first_token": number * TOKENS_PER_PARTITION,
+        "last_token": (number + 1) * TOKENS_PER_PARTITION - 1,
+        "replicas": [_member_to_json(view, owner, has_gossip=has_gossip) | {"owner": True} for owner in owners],
+    }
 
 
-def _show_placement_ring(options: Options, placement: _Placement, *, unsettled: bool) -> None:
-    view = placement.view
-    numbers = [number for number in range(len(view.partitions)) if not unsettled or placement.has_down_owner(number)]
+def _format_owners(view: DescribePlacementResponse, number: int) -> str:
+    return ", ".join(f"{owner} (down)" if owner in view.down else owner for owner in view.partitions[number].owners)
+
+
+def _show_placement_ring(
+    options: Options, view: DescribePlacementResponse, *, has_gossip: bool, unsettled: bool
+) -> None:
+    down = set(view.down)
+    numbers = [number for number, entry in enumerate(view.partitions) if not unsettled or down & set(entry.owners)]
     owned_counts = Counter(owner for entry in view.partitions for owner in entry.owners)
     factors = sorted({len(entry.owners) for entry in view.partitions})
     warnings = []
     if view.down:
         warnings.append(f"these owners are down: {format_endpoints(sorted(view.down, key=address_sort_key))}")
-    if not placement.has_gossip:
+    if not has_gossip:
         warnings.append("the node has no gossip, so it does not know which owners are down")
     content = {
         "keyspace": view.keyspace,
         "replication_factor": factors[0] if len(factors) == 1 else None,
         "warnings": warnings,
         "members": [
-            placement.member_to_json(endpoint) | {"owned_count": owned_counts[endpoint]}
+            _member_to_json(view, endpoint, has_gossip=has_gossip) | {"owned_count": owned_counts[endpoint]}
             for endpoint in sorted(owned_counts, key=address_sort_key)
         ],
-        "partitions": list(map(placement.partition_to_json, numbers)),
+        "partitions": [_partition_to_json(view, number, has_gossip=has_gossip) for number in numbers],
     }
     rows = [
-        (str(number), f"0x{number * TOKENS_PER_PARTITION:016x}", ", ".join(placement.format_owners(number)))
-        for number in numbers
+        (str(number), f"0x{number * TOKENS_PER_PARTITION:016x}", _format_owners(view, number)) for number in numbers
     ]
     table = format_table([_COLUMNS, *rows]) if rows else ["No owner is known to be down."]
     factor = str(factors[0]) if len(factors) == 1 else f"{factors[0]} to {factors[-1]}"
     options.show(content, _format_page(view.keyspace, factor, table, warnings))
 
 
-def _show_placement_endpoints(options: Options, placement: _Placement, key: Key) -> None:
-    _check_key_type(key, is_typed=placement.view.has_typed_keys)
-    token = compute_token(key, is_typed=placement.view.has_typed_keys)
+def _show_placement_endpoints(options: Options, view: DescribePlacementResponse, key: Key, *, has_gossip: bool) -> None:
+    _check_key_type(key, is_typed=view.has_typed_keys)
+    token = compute_token(key, is_typed=view.has_typed_keys)
     partition = token // TOKENS_PER_PARTITION
-    owners = placement.list_owners(partition)
+    owners = list(view.partitions[partition].owners)
     content = {
         "key_hex": encode_key(key).hex(),
         "token": token,
-        **placement.partition_to_json(partition),
+        **_partition_to_json(view, partition, has_gossip=has_gossip),
         "endpoints": owners,
     }
     options.show(content, "\n".join(map(escape_unprintable, owners)))
-    if not options.json and placement.has_down_owner(partition):
-        _warn_of_states(partition, placement.format_owners(partition))
+    if not options.json and set(view.down) & set(owners):
+        _warn_of_states(partition, _format_owners(view, partition))
 
 
 # --- Commands ---
@@ -224,8 +203,8 @@ def ring(options: Options, keyspace: str, *, unsettled: bool) -> None:
         if (view := node.describe_ring(keyspace)) is not None:
             _show_sharded_ring(options, view, unsettled=unsettled)
         else:
-            placement = _fetch_placement(node, keyspace or min(node.list_keyspaces(), default=""))
-            _show_placement_ring(options, placement, unsettled=unsettled)
+            placement = node.describe_placement(keyspace or min(node.list_keyspaces(), default=""))
+            _show_placement_ring(options, placement, has_gossip=node.has_gossip(), unsettled=unsettled)
 
 
 def _parse_key(text: str, *, is_hex: bool, is_integer: bool) -> Key:
@@ -275,7 +254,7 @@ def getendpoints(options: Options, words: tuple[str, ...], *, is_hex: bool, is_i
     key = _parse_key(words[-1], is_hex=is_hex, is_integer=is_integer)
     with connect(options, keyspace=keyspace) as node:
         if node.describe_ring(keyspace) is None:
-            _show_placement_endpoints(options, _fetch_placement(node, keyspace), key)
+            _show_placement_endpoints(options, node.describe_placement(keyspace), key, has_gossip=node.has_gossip())
         else:
             response = node.fetch_endpoints(keyspace, key)
             _check_key_type(key, is_typed=response.has_typed_keys)

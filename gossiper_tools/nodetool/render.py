@@ -3,7 +3,6 @@
 import shutil
 import socket
 from collections.abc import Iterable, Mapping, Sequence
-from types import MappingProxyType
 from typing import Any, Final, TextIO
 
 lazy from google.protobuf.message import Message
@@ -57,10 +56,10 @@ def format_table(
     rows: Sequence[Sequence[str]],
     width: int | None = None,
     *,
-    short_titles: Mapping[str, str] = MappingProxyType({}),
+    short_titles: Mapping[str, str] = frozendict(),
     optional_columns: Iterable[str] = (),
 ) -> list[str]:
-    """Format rows as a table with left-aligned columns.
+    """Format rows as a table with left-aligned columns, and escape the unprintable characters in its cells.
 
     If the table is too wide, the titles are shortened first, and then optional columns are dropped one at a time. Cells
     are never truncated, because users copy their contents.
@@ -74,7 +73,7 @@ def format_table(
     Returns:
         The lines of the table.
     """
-    columns: list[tuple[str, ...]] = list(zip(*rows, strict=True))
+    columns = [tuple(map(escape_unprintable, column)) for column in zip(*rows, strict=True)]
     droppable_titles = iter(optional_columns)
     while True:
         widths = [max(map(len, column)) for column in columns]
@@ -91,9 +90,14 @@ def format_table(
         columns = narrower_columns
 
 
-def format_field(label: str, value: object, width: int = 23) -> str:
-    """Format a ``label : value`` line, with the label padded as in Cassandra's ``nodetool info``."""
-    return f"{label:<{width}}: {value}"
+def format_fields(fields: Mapping[str, object], width: int = 23) -> list[str]:
+    """Format an escaped ``label : value`` line for each field, padded as in Cassandra's ``nodetool info``."""
+    return [escape_unprintable(f"{label:<{width}}: {value}") for label, value in fields.items()]
+
+
+def join_with_notes(lines: Sequence[str], notes: Sequence[str], prefix: str = "") -> str:
+    """Join ``lines``, and append a paragraph with a line for each of ``notes``, which starts with ``prefix``."""
+    return "\n".join([*lines, *([""] if notes else []), *(prefix + note for note in notes)])
 
 
 def message_to_dict(message: Message) -> dict[str, Any]:
@@ -146,21 +150,13 @@ def get_terminal_width(stream: TextIO) -> int | None:
     return shutil.get_terminal_size().columns if stream.isatty() else None
 
 
-def split_endpoint(endpoint: str) -> tuple[str, str]:
-    """Split a canonical endpoint into ``(host, port)``. IPv6 brackets are removed, and a missing port is empty."""
-    host, colon, port = endpoint.rpartition(":")
-    if not colon:
-        return endpoint, ""
-    return host.removeprefix("[").removesuffix("]"), port
-
-
 def address_sort_key(endpoint: str) -> tuple[int, bytes, str, int]:
     """Return a sort key that orders IPv4 addresses numerically, then IPv6 addresses, then names. Ports break ties."""
-    host, port = split_endpoint(endpoint)
+    host, port = endpoint.rsplit(":", 1) if ":" in endpoint else (endpoint, "")
     port_number = int(port) if port.isdecimal() else -1
     for rank, family in enumerate((socket.AF_INET, socket.AF_INET6)):
         try:
-            return rank, socket.inet_pton(family, host), "", port_number
+            return rank, socket.inet_pton(family, host.strip("[]")), "", port_number
         except OSError, ValueError:
             continue
     return 2, b"", host, port_number

@@ -8,14 +8,13 @@ import click
 
 from gossiper_tools.nodetool.cassandra import NodetoolGroup
 from gossiper_tools.nodetool.options import Options, connect, implied_flag, node_command, node_options
-from gossiper_tools.nodetool.render import message_to_dict
+from gossiper_tools.nodetool.render import format_bytes, format_fields, message_to_dict
 from gossiper_tools.nodetool.repair_report import (
     format_pause,
     format_range_summaries,
     format_repairs,
     format_schedule,
     format_short_id,
-    format_throttle,
     repair_info_to_json,
     schedule_to_json,
 )
@@ -165,9 +164,9 @@ def throttle(options: Options, *, bytes_per_second: float | None) -> None:
             limits = node.call_repair("GetThrottle").throttle
         else:
             limits = node.call_repair("SetThrottle", bytes_per_second=bytes_per_second).throttle
-    options.show(
-        message_to_dict(limits) | {"bytes_per_second": limits.bytes_per_second or None}, format_throttle(limits)
-    )
+    rate = limits.bytes_per_second or None
+    (text,) = format_fields({"Bytes per second": format_bytes(rate) if rate else "no limit"})
+    options.show(message_to_dict(limits) | {"bytes_per_second": rate}, text)
 
 
 @node_command(
@@ -185,13 +184,9 @@ def schedule(options: Options, *, action: str, show_all: bool) -> None:
     restarts. The output names any exception. Repairs in progress and manual repairs continue, and new nodes and stores
     are still filled.
     """
-    with connect(options, keyspace="", must_be_unique=action in {"pause", "resume"}) as node:
-        if action == "status":
-            current_schedule = node.call_repair("GetSchedule", service="showing or pausing a schedule").schedule
-        else:
-            current_schedule = node.call_repair(
-                "PauseSchedule", service="showing or pausing a schedule", paused=action == "pause"
-            ).schedule
+    method, fields = ("GetSchedule", {}) if action == "status" else ("PauseSchedule", {"paused": action == "pause"})
+    with connect(options, keyspace="", must_be_unique=action != "status") as node:
+        current_schedule = node.call_repair(method, service="showing or pausing a schedule", **fields).schedule
     text = format_schedule(current_schedule, show_all=show_all)
     if action != "status" or current_schedule.pause.is_paused:
         text += "\n\n" + format_pause(current_schedule)

@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError
 from gossiper_tools.nodetool.options import Options
-from gossiper_tools.nodetool.render import address_sort_key, format_bytes, format_field, message_to_dict, to_single_line
+from gossiper_tools.nodetool.render import (
+    address_sort_key,
+    format_bytes,
+    format_fields,
+    message_to_dict,
+    to_single_line,
+)
 from gossiper_tools.nodetool.repair_report import format_duration, format_fitted_table, get_state_name, is_incomplete
 from gossiper_tools.progress import format_percent
 from peerkit.logs import escape_unprintable
@@ -110,37 +116,36 @@ def format_statistics(update: RepairUpdate, mode: str, *, verbose: bool) -> list
             return f"{count:,}"
         return f"at least {count:,}" if count else "unknown"
 
-    statistics, streams_rows, rows = update.statistics, mode in {"repair", "pull"}, []
-    rows.append(("Rows that differed", format_rows(statistics.rows_differing)))
+    statistics, streams_rows = update.statistics, mode in {"repair", "pull"}
+    fields = {"Rows that differed": format_rows(statistics.rows_differing)}
     if statistics.rows_conflicting:
-        rows.append(("Conflicting rows", f"{statistics.rows_conflicting:,} (same version, different content)"))
+        fields["Conflicting rows"] = f"{statistics.rows_conflicting:,} (same version, different content)"
     if streams_rows:
-        rows.append(("Rows streamed", format_rows(statistics.rows_moved)))
-        rows.append(("Streaming bytes", format_byte_count(statistics.move_bytes)))
+        fields["Rows streamed"] = format_rows(statistics.rows_moved)
+        fields["Streaming bytes"] = format_byte_count(statistics.move_bytes)
     if update.rows_dropped:
-        rows.append(("Stray rows dropped", f"{update.rows_dropped:,}"))
+        fields["Stray rows dropped"] = f"{update.rows_dropped:,}"
     if strays := update.stray_rows:
-        rows.append(("Stray rows left", f"{sum(strays.values()):,}"))
-        rows += [
-            (f"  {escape_unprintable(name)} ", f"{strays[name]:,}") for name in sorted(strays, key=address_sort_key)
-        ]
-    rows.append(("Comparison bytes", format_byte_count(statistics.find_bytes)))
+        fields["Stray rows left"] = f"{sum(strays.values()):,}"
+        for name in sorted(strays, key=address_sort_key):
+            fields[f"  {escape_unprintable(name)} "] = f"{strays[name]:,}"
+    fields["Comparison bytes"] = format_byte_count(statistics.find_bytes)
     if update.store_count:
-        rows.append(("Stores compared", str(update.store_count)))
+        fields["Stores compared"] = str(update.store_count)
     elif update.compared_endpoints:
-        rows.append(("Nodes compared", str(len(update.compared_endpoints))))
+        fields["Nodes compared"] = str(len(update.compared_endpoints))
     if update.strategy and (verbose or (streams_rows and update.strategy == "tree")):
-        rows.append(("Strategy", to_single_line(update.strategy)))
+        fields["Strategy"] = to_single_line(update.strategy)
     if verbose:
         levels = zip(update.tree_nodes_compared, update.tree_nodes_differing, strict=False)
         for level, (compared, differing) in enumerate(levels, start=1):
-            rows.append((f"Tree level {level}", f"{compared:,} tree nodes compared, {differing:,} differed"))
+            fields[f"Tree level {level}"] = f"{compared:,} tree nodes compared, {differing:,} differed"
         if streams_rows:
-            rows.append(("Minimum possible", format_rows(statistics.rows_optimal)))
-        rows.append(("Round trips", f"{statistics.round_trips:,} ({format_count(statistics.requests, 'request')})"))
-        rows.append(("Pairs compared", f"{statistics.pairs_compared:,} ({statistics.pairs_equal:,} already in sync)"))
-        rows.append(("Repair ID", to_single_line(update.repair_id)))
-    return [format_field(f"  {label}", value) for label, value in rows]
+            fields["Minimum possible"] = format_rows(statistics.rows_optimal)
+        fields["Round trips"] = f"{statistics.round_trips:,} ({format_count(statistics.requests, 'request')})"
+        fields["Pairs compared"] = f"{statistics.pairs_compared:,} ({statistics.pairs_equal:,} already in sync)"
+        fields["Repair ID"] = to_single_line(update.repair_id)
+    return format_fields({f"  {label}": value for label, value in fields.items()})
 
 
 def _format_findings(update: RepairUpdate, *, verbose: bool) -> list[str]:
@@ -222,9 +227,7 @@ def _describe_selection(ratio: float) -> str:
 def _format_flows(flows: Sequence[FlowPreview], *, verbose: bool) -> list[str]:
     """Format a preview as a table with one row per source and target, followed by a sample of the keys."""
     rows = [("From", "To", "Rows", "Bytes", "Tombstones")]
-    rows += [
-        (escape_unprintable(flow.source), escape_unprintable(flow.target), *_format_totals([flow])) for flow in flows
-    ]
+    rows += [(flow.source, flow.target, *_format_totals([flow])) for flow in flows]
     if len(flows) > 1:
         rows.append(("Total", "", *_format_totals(flows)))
     lines = format_fitted_table(rows)

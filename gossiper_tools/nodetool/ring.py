@@ -8,7 +8,7 @@ from typing import Any, Final
 from gossiper_tools.nodetool.render import (
     address_sort_key,
     format_endpoints,
-    format_field,
+    format_fields,
     format_table,
     get_enum_name,
     message_to_dict,
@@ -211,10 +211,10 @@ def format_handoff(view: DescribeRingResponse) -> list[str]:
         "Rows streamed": f"{handoff.rows_streamed:,} (sent or received by this node, in handoffs and repairs)",
         "Rows dropped": f"{handoff.rows_dropped:,}",
     }
-    lines = [format_field(label, value, _LABEL_WIDTH) for label, value in fields.items()]
+    lines = format_fields(fields, _LABEL_WIDTH)
     rows = [
         (
-            escape_unprintable(member.endpoint),
+            member.endpoint,
             f"{get_enum_name(member, 'state')}{'' if member.alive else ', down'}",
             *map(str, partition_counts_to_json(member).values()),
         )

@@ -58,11 +58,6 @@ class StatusView:
     ring: DescribeRingResponse | None = None
     """The partitions, if the cluster is sharded."""
 
-    @property
-    def alive_count(self) -> int:
-        """The number of members that the queried node considers alive, including itself."""
-        return sum(member.alive for member in self.members)
-
 
 def format_status(view: StatusView, *, color: bool, width: int | None) -> str:
     """Return the text of ``status`` in Cassandra's layout: one table per data center, all with the same column widths.
@@ -75,12 +70,12 @@ def format_status(view: StatusView, *, color: bool, width: int | None) -> str:
     rows += [
         (
             member.liveness[0] + member.state[0],
-            escape_unprintable(member.endpoint),
+            member.endpoint,
             format_bytes(member.load_bytes),
             *([_format_partitions(member)] if is_sharded else []),
             f"{view.ownership[member.endpoint]:.1%}" if member.endpoint in view.ownership else "?",
-            escape_unprintable(member.host_id or "?"),
-            escape_unprintable(member.rack),
+            member.host_id or "?",
+            member.rack,
         )
         for member in view.members
     ]
@@ -102,7 +97,9 @@ def format_status(view: StatusView, *, color: bool, width: int | None) -> str:
     if view.ring is not None:
         cluster_line += f"Replication factor: {format_replication_factor(view.ring)}\n"
     blocks += _format_stores(view.members)
-    return cluster_line + "\n".join(blocks) + "".join(f"\nNote: {note}" for note in _build_notes(view))
+    return (
+        cluster_line + "\n".join(blocks) + "".join(f"\nNote: {escape_unprintable(note)}" for note in _build_notes(view))
+    )
 
 
 def _format_stores(members: Sequence[Member]) -> list[str]:
@@ -114,9 +111,7 @@ def _format_stores(members: Sequence[Member]) -> list[str]:
     rows = [("Keyspace", "Store", "Served by")]
     for (keyspace, store), serving_members in sorted(stores.items()):
         endpoints = " ".join(collapse_port_ranges(member.endpoint for member in serving_members if member.alive))
-        rows.append(
-            (escape_unprintable(keyspace), escape_unprintable(store), escape_unprintable(endpoints) or "(none is up)")
-        )
+        rows.append((keyspace, store, endpoints or "(none is up)"))
     return ["\n".join(format_table(rows)) + "\n"] if stores else []
 
 
@@ -135,18 +130,16 @@ def _build_notes(view: StatusView) -> list[str]:
     notes = []
     info = view.info
     if info.failure and not info.gossip_active:
-        failure = escape_unprintable(info.failure)
-        notes.append(f"gossip has stopped on the queried node, so this view may be stale: {failure}")
+        notes.append(f"gossip has stopped on the queried node, so this view may be stale: {info.failure}")
     elif not info.gossip_active:
         notes.append("gossip is off on the queried node, so this view may be stale")
     notes += [
-        f"{escape_unprintable(member.endpoint)} is up but not serving: "
-        f"{escape_unprintable(member.health_reason or '(no reason)')}"
+        f"{member.endpoint} is up but not serving: {member.health_reason or '(no reason)'}"
         for member in view.members
         if member.alive and not member.serving
     ]
     notes += [
-        f"the store {escape_unprintable(store)} of the keyspace {escape_unprintable(keyspace)} is still filling"
+        f"the store {store} of the keyspace {keyspace} is still filling"
         for keyspace, store in list_filling_stores(view.members)
     ]
     if is_repair_paused(view.members):
@@ -188,7 +181,7 @@ def status_to_json(view: StatusView) -> dict[str, Any]:
     return {
         "cluster_name": view.view.cluster_name,
         "local_endpoint": view.view.local_endpoint,
-        "alive_count": view.alive_count,
+        "alive_count": sum(member.alive for member in view.members),
         "gossip_active": view.info.gossip_active,
         **({} if view.ring is None else ring_state_to_json(view.ring)),
         "filling_stores": [{"keyspace": keyspace, "store": store} for keyspace, store in filling_stores],

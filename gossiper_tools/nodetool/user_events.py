@@ -7,11 +7,6 @@ import click
 from gossiper_tools.nodetool.options import Options, connect, node_command
 
 
-def _decode_payload(payload: bytes) -> str:
-    """Decode a payload as UTF-8, escaping any invalid bytes."""
-    return payload.decode(errors="backslashreplace")
-
-
 def _validate_utf8(text: str) -> str:
     """Check that an argument is valid UTF-8. Python turns invalid bytes into surrogates, which protobuf rejects."""
     try:
@@ -30,6 +25,7 @@ def event(options: Options, *, name: str, payload: str) -> None:
     An event has a NAME and an optional PAYLOAD of up to 1,024 bytes. The application receives it as a UserEvent. It is
     not redelivered to nodes that are down.
     """
+    data = os.fsencode(payload)
     with connect(options) as node:
-        response = node.execute("Broadcast", name=name, payload=os.fsencode(payload))
-    options.show({"endpoint": response.endpoint, "name": name, "payload": _decode_payload(os.fsencode(payload))})
+        response = node.execute("Broadcast", name=name, payload=data)
+    options.show({"endpoint": response.endpoint, "name": name, "payload": data.decode(errors="backslashreplace")})

@@ -61,7 +61,7 @@ def test_a_narrow_terminal_gets_fewer_columns(width: int | None, line: str) -> N
 
 
 def test_labels_are_padded_as_in_info() -> None:
-    assert render.format_field("ID", "x") == "ID                     : x"
+    assert render.format_fields({"ID": "x\n"}) == ["ID                     : x\\x0a"]
 
 
 def test_addresses_sort_numerically() -> None:
