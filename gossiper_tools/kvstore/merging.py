@@ -7,7 +7,8 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import Context
-from typing import Any, Final, Protocol
+from dataclasses import dataclass
+from typing import Any, Final
 
 import grpc
 
@@ -27,17 +28,21 @@ _MERGE_PAUSE_SECONDS: Final = 60.0
 _threads: Final[dict[int, tuple[asyncio.AbstractEventLoop, DaemonPool]]] = {}
 
 
-class Operation(Protocol):
-    """A request, and the name of the method that would receive it alone."""
+@dataclass(frozen=True, slots=True)
+class Operation[T]:
+    """A request to a method of the service, and the function that converts each of its responses."""
 
-    @property
-    def method(self) -> str: ...  # noqa: D102
-    @property
-    def request(self) -> Any: ...  # noqa: D102
+    method: str
+    request: Any
+    parse: Callable[[Any], T]
+
+    def send(self, stub: Any, timeout_seconds: float) -> Any:
+        """Call the method on a blocking or an asyncio stub, and return what the stub returns."""
+        return getattr(stub, self.method)(self.request, timeout=timeout_seconds)
 
 
 type Deliver = Callable[[pb.BatchResponse], object]
-type _Waiter = tuple[Operation, float, asyncio.Future[pb.BatchResponse.Result]]
+type _Waiter = tuple[Operation[Any], float, asyncio.Future[pb.BatchResponse.Result]]
 
 
 class Merger:
@@ -52,7 +57,7 @@ class Merger:
         self._methods: list[str] = []  # One for each operation in progress. Unlike a counter, a list needs no lock.
 
     @contextmanager
-    def track(self, operation: Operation) -> Iterator[bool]:
+    def track(self, operation: Operation[Any]) -> Iterator[bool]:
         """Count an operation for the duration of the block, in any thread. Yield True if it should be merged."""
         is_busy = operation.method in self._methods and time.monotonic() >= self._paused_until
         self._methods.append(operation.method)
@@ -61,7 +66,7 @@ class Merger:
         finally:
             self._methods.remove(operation.method)
 
-    async def submit(self, operation: Operation, deadline: float) -> Any:
+    async def submit(self, operation: Operation[Any], deadline: float) -> Any:
         """Return the response to an operation, or None if it has had no effect and must be sent alone."""
         future = asyncio.get_running_loop().create_future()
         queue, seconds = (future.get_loop(), operation.method), deadline + _LATE_SECONDS_MAX - time.monotonic()
@@ -71,9 +76,7 @@ class Merger:
                 if not future.done():
                     await asyncio.wait([future, call], return_when=asyncio.FIRST_COMPLETED)
         except TimeoutError:
-            raise grpc.aio.AioRpcError(
-                grpc.StatusCode.DEADLINE_EXCEEDED, grpc.aio.Metadata(), grpc.aio.Metadata()
-            ) from None
+            raise grpc.aio.AioRpcError(grpc.StatusCode.DEADLINE_EXCEEDED) from None
         finally:
             future.cancel()  # This does nothing if it has a result.
         if future.cancelled():

@@ -7,31 +7,32 @@ the check fails.
 import json
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 import time
 import unicodedata
 from bisect import bisect
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
-from itertools import permutations
+from collections.abc import Sequence
+from contextlib import ExitStack
+from itertools import batched, permutations
 from pathlib import Path
 from typing import Final
 
-import grpc
 from rich.console import Console
 from rich.progress import track
 
-from gossiper.v1.admin_pb2 import LIVENESS_DOWN, GetFailureDetectorRequest, PhiView
-from gossiper.v1.admin_pb2_grpc import GossipAdminServiceStub
+from gossiper.v1.admin_pb2 import LIVENESS_DOWN, PhiView
 from gossiper_tools.kvstore.client import Consistency, Mutation
 from gossiper_tools.kvstore.devcluster.children import ChildError, wait_until
-from gossiper_tools.kvstore.devcluster.processes import LocalNode, call_until_signal, start_cluster, stop_cluster
+from gossiper_tools.kvstore.devcluster.processes import INTERRUPT_SIGNALS, LocalNode, start_cluster, stop_cluster
 from gossiper_tools.kvstore.errors import KvStoreError
+from gossiper_tools.nodetool.connection import NodeClient
+from gossiper_tools.nodetool.errors import NodetoolError
 from peerkit.logs import TRACE_LOGGER_NAME
-from peerkit.rpc.blocking_channel import open_blocking_channel
-from peerkit.tls.settings import SecuritySettings, load_credentials
+from peerkit.signals import handle_stop_signals
+from peerkit.tls.settings import SecuritySettings
 
 #: The number of rows changed while a node is down. Every sixth one is deleted, and the rest are overwritten.
 CHANGED_ROW_COUNT: Final = 600
@@ -77,6 +78,7 @@ class Demo:
 
     def __init__(self, console: Console, nodes: Sequence[LocalNode], rows: dict[bytes, bytes]) -> None:
         self._console = console
+        self._print = console.print
         self._nodes = nodes
         self._rows = rows
         self._step_number = 0
@@ -85,8 +87,8 @@ class Demo:
         self._expected_values: dict[bytes, bytes | None] = dict(rows)
         """The value that every replica must hold for each key at the end, or None if the key is deleted."""
 
-    def run(self) -> int:
-        """Run all steps and return the exit status."""
+    def run(self) -> None:
+        """Run all steps."""
         first, second, third = self._nodes
         self._start_step("Start three nodes")
         start_cluster(self._nodes)
@@ -125,16 +127,15 @@ class Demo:
 
         self._start_step("Merkle trees: repair the rows that differ")
         self._show_descent(first)
-        lines = self._show_nodetool(first, "repair")
+        output = self._show_nodetool(first, "repair")
         for label in ("Rows that differed", "Rows streamed"):
-            if _parse_summary_value(label, lines) != CHANGED_ROW_COUNT:
+            if not re.search(rf"(?m)^ *{label} *: {CHANGED_ROW_COUNT:,}$", output):
                 raise DemoError(f"expected nodetool repair to report '{label}: {CHANGED_ROW_COUNT}'")
         self._print(f"Only {CHANGED_ROW_COUNT} of {len(self._rows):,} rows were streamed. The roots are now equal:")
         self._show_root_hashes(distinct_count=1)
 
         self._start_step("Read all three replicas and compare every row")
-        self._console.print(self._compare_replicas(), style="bold green", soft_wrap=True)
-        return 0
+        self._print(self._compare_replicas(), style="bold green")
 
     def _build_changes(self) -> list[Mutation]:
         """Return updates and deletes spread evenly across the rows, and record the expected values."""
@@ -184,7 +185,10 @@ class Demo:
         """Suspend a node, and print its phi, as ``nodetool failuredetector`` reports it, until it is marked down."""
         with ExitStack() as stack:
             others = [node for node in self._nodes if node is not hung]
-            clients = [stack.enter_context(_connect(node)) for node in others]
+            clients = [
+                stack.enter_context(NodeClient("", int(node.port), _COMMAND_SECONDS_MAX, SecuritySettings()))
+                for node in others
+            ]
             # A node queries the watcher of each peer, so its report would be late if that is the hung one.
             client = min(
                 clients, key=lambda client: any(view.observer == hung.peers for view in _read_phi(client).values())
@@ -227,7 +231,7 @@ class Demo:
         return [json.loads(output)["root_digest"] for output in outputs]
 
     def _write(self, node: LocalNode, label: str, mutations: Sequence[Mutation]) -> None:
-        batches = [mutations[start : start + _BATCH_ROWS] for start in range(0, len(mutations), _BATCH_ROWS)]
+        batches = list(batched(mutations, _BATCH_ROWS, strict=False))
         started_at = time.monotonic()
         with node.client(timeout_seconds=_COMMAND_SECONDS_MAX) as client:
             hide_progress = not self._console.is_terminal
@@ -236,12 +240,12 @@ class Demo:
         seconds = time.monotonic() - started_at
         self._print(f"{label} {len(mutations):,} rows took {seconds:.1f} s.")
 
-    def _show_nodetool(self, node: LocalNode, *arguments: str) -> list[str]:
-        """Run nodetool against a node, print the command and its output, and return the output lines."""
-        self._console.print(f"\n$ nodetool -p {node.port} {' '.join(arguments)}", style="bold", soft_wrap=True)
+    def _show_nodetool(self, node: LocalNode, *arguments: str) -> str:
+        """Run nodetool against a node, print the command and its output, and return that output."""
+        self._print(f"\n$ nodetool -p {node.port} {' '.join(arguments)}", style="bold")
         output = self._run_nodetool(node, *arguments)
-        self._console.print(output.strip("\n"), soft_wrap=True)
-        return output.splitlines()
+        self._print(output.strip("\n"))
+        return output
 
     def _run_nodetool(self, node: LocalNode, *arguments: str) -> str:
         command = [sys.executable, "-m", "gossiper_tools.nodetool", "-p", node.port, *arguments]
@@ -257,26 +261,15 @@ class Demo:
             if not node.is_running:
                 raise ChildError(f"{node.name} exited unexpectedly; its log ends with:\n{node.read_log_tail()}")
         self._step_number += 1
-        self._console.print(f"\n{self._step_number}. {title}", style="bold cyan")
-
-    def _print(self, text: str) -> None:
-        self._console.print(text, soft_wrap=True)
+        self._print(f"\n{self._step_number}. {title}", style="bold cyan")
 
 
-@contextmanager
-def _connect(node: LocalNode) -> Iterator[GossipAdminServiceStub]:
-    """Provide a client of the admin service, because starting nodetool takes longer than the rise of phi."""
-    options = [("grpc.enable_http_proxy", 0)]
-    with closing(open_blocking_channel(node.peers, load_credentials(SecuritySettings()), options)) as channel:
-        try:
-            yield GossipAdminServiceStub(channel)
-        except grpc.RpcError as error:
-            raise DemoError(f"cannot read the failure detector: {error.details()}") from None
-
-
-def _read_phi(client: GossipAdminServiceStub) -> dict[str, PhiView]:
-    response = client.GetFailureDetector(GetFailureDetectorRequest(), timeout=_COMMAND_SECONDS_MAX)
-    return {view.endpoint: view for view in response.endpoints}
+def _read_phi(client: NodeClient) -> dict[str, PhiView]:
+    """Query the admin service directly, because starting nodetool takes longer than the rise of phi."""
+    try:
+        return {view.endpoint: view for view in client.query("GetFailureDetector").endpoints}
+    except NodetoolError as error:
+        raise DemoError(f"cannot read the failure detector: {error}") from None
 
 
 def _format_phi(view: PhiView) -> str:
@@ -286,14 +279,6 @@ def _format_phi(view: PhiView) -> str:
 def _rank_exchange(text: str) -> tuple[object, ...]:
     """Return a sort key that puts first the shortest exchange that has an Ack2, and a value with its @version."""
     return text.count("\n") > _EXCHANGE_LINES_MAX, "Ack2" not in text, "@" not in text, len(text)
-
-
-def _parse_summary_value(label: str, lines: Sequence[str]) -> int:
-    """Return the number on the summary line that starts with ``label``, or -1 if there is no such line."""
-    for line in lines:
-        if match := re.match(rf"\s*{re.escape(label)}\s*:\s*([\d,]+)", line):
-            return int(match[1].replace(",", ""))
-    return -1
 
 
 def run_demo(*, interval_seconds: float, rows: int) -> None:
@@ -306,7 +291,7 @@ def run_demo(*, interval_seconds: float, rows: int) -> None:
     Raises:
         DemoError: A step failed. The directory is kept for inspection.
     """
-    console = Console(highlight=False, emoji=False, markup=False)
+    console = Console(highlight=False, emoji=False, markup=False, soft_wrap=True)
     directory = Path(tempfile.mkdtemp(prefix="kvstore-demo-"))
     nodes = [
         LocalNode(
@@ -318,14 +303,13 @@ def run_demo(*, interval_seconds: float, rows: int) -> None:
         )
         for number in (1, 2, 3)
     ]
-    try:
-        call_until_signal(Demo(console, nodes, build_unicode_rows(rows)).run)
-    except (KvStoreError, ChildError) as error:
-        stop_cluster(nodes)
-        raise DemoError(f"{error}\nthe logs and data of the nodes are kept in {directory}") from None
-    except BaseException:
-        stop_cluster(nodes)
-        shutil.rmtree(directory, ignore_errors=True)
-        raise
-    stop_cluster(nodes)
-    shutil.rmtree(directory, ignore_errors=True)
+    with ExitStack() as removal:
+        removal.callback(shutil.rmtree, directory, ignore_errors=True)
+        try:
+            with handle_stop_signals(signal.default_int_handler, INTERRUPT_SIGNALS):
+                Demo(console, nodes, build_unicode_rows(rows)).run()
+        except (KvStoreError, ChildError) as error:
+            removal.pop_all()
+            raise DemoError(f"{error}\nthe logs and data of the nodes are kept in {directory}") from None
+        finally:
+            stop_cluster(nodes)

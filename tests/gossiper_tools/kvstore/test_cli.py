@@ -98,7 +98,7 @@ def test_cluster_leaves_no_directories_if_its_ports_are_in_use(run: Run, tmp_pat
 
 
 def test_failed_demo_keeps_its_logs(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(_demo: demo.Demo) -> int:
+    def fail(_demo: demo.Demo) -> None:
         raise demo.DemoError("step failed")
 
     monkeypatch.setattr(demo.Demo, "run", fail)
