@@ -8,7 +8,6 @@ them by registering the collection::
 
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from types import MappingProxyType
 from typing import NamedTuple, TypeAlias
 
 lazy from prometheus_client import Metric
@@ -93,7 +92,7 @@ class Metrics:
         return 0
 
     def add_source(
-        self, source: Callable[[], Iterable[Sample]], descriptions: Mapping[str, str] = MappingProxyType({})
+        self, source: Callable[[], Iterable[Sample]], descriptions: Mapping[str, str] = frozendict()
     ) -> Callable[[], None]:
         """Register a callback that supplies extra samples on each collection.
 

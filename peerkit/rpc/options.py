@@ -7,7 +7,6 @@ from the environment, and lets two processes share a port.
 import logging
 import os
 from collections.abc import Mapping, Sequence
-from types import MappingProxyType
 from typing import Final
 
 import grpc.aio
@@ -22,43 +21,37 @@ os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 #: The maximum size of a message in either direction. This is gRPC's default limit for received messages.
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 
-_COMMON_OPTIONS: Final[Mapping[str, int]] = {
-    "grpc.max_receive_message_length": MESSAGE_BYTES_MAX,
-    "grpc.max_send_message_length": MESSAGE_BYTES_MAX,
-    # Detect a dead connection after 15 s, instead of the minutes that TCP would take.
-    "grpc.keepalive_time_ms": 10_000,
-    "grpc.keepalive_timeout_ms": 5_000,
-    "grpc.http2.ping_timeout_ms": 3_000,
-    "grpc.http2.min_ping_interval_without_data_ms": 5_000,
+_COMMON_OPTIONS: Final = frozendict(
+    {
+        "grpc.max_receive_message_length": MESSAGE_BYTES_MAX,
+        "grpc.max_send_message_length": MESSAGE_BYTES_MAX,
+        # Detect a dead connection after 15 s, instead of the minutes that TCP would take.
+        "grpc.keepalive_time_ms": 10_000,
+        "grpc.keepalive_timeout_ms": 5_000,
+        "grpc.http2.ping_timeout_ms": 3_000,
+        "grpc.http2.min_ping_interval_without_data_ms": 5_000,
+    }
+)
+CHANNEL_OPTIONS: Final[Mapping[str, int]] = _COMMON_OPTIONS | {
+    "grpc.initial_reconnect_backoff_ms": 500,
+    "grpc.min_reconnect_backoff_ms": 5_000,
+    "grpc.max_reconnect_backoff_ms": 2_000,
+    "grpc.enable_http_proxy": 0,
+    # Otherwise a new channel would inherit the connection and the backoff of an old channel to the same address.
+    "grpc.use_local_subchannel_pool": 1,
 }
-CHANNEL_OPTIONS: Final[Mapping[str, int]] = MappingProxyType(
-    {
-        **_COMMON_OPTIONS,
-        "grpc.initial_reconnect_backoff_ms": 500,
-        "grpc.min_reconnect_backoff_ms": 5_000,
-        "grpc.max_reconnect_backoff_ms": 2_000,
-        "grpc.enable_http_proxy": 0,
-        # Otherwise a new channel would inherit the connection and the backoff of an old channel to the same address.
-        "grpc.use_local_subchannel_pool": 1,
-    }
-)
-SERVER_OPTIONS: Final[Mapping[str, int]] = MappingProxyType(
-    {
-        **_COMMON_OPTIONS,
-        "grpc.so_reuseport": 0,
-        # Otherwise gRPC would buffer megabytes of a request before the handler starts to read it.
-        "grpc.http2.bdp_probe": 0,
-        "grpc.server_handshake_timeout_ms": SERVER_HANDSHAKE_SECONDS * 1000,
-        # Close a connection after 10 minutes without a call.
-        "grpc.max_connection_idle_ms": 600_000,
-    }
-)
+SERVER_OPTIONS: Final[Mapping[str, int]] = _COMMON_OPTIONS | {
+    "grpc.so_reuseport": 0,
+    # Otherwise gRPC would buffer megabytes of a request before the handler starts to read it.
+    "grpc.http2.bdp_probe": 0,
+    "grpc.server_handshake_timeout_ms": SERVER_HANDSHAKE_SECONDS * 1000,
+    # Close a connection after 10 minutes without a call.
+    "grpc.max_connection_idle_ms": 600_000,
+}
 
 #: Server options that end new calls on a connection within an hour, including gRPC's jitter of up to 10%. This makes
 #: peers present their current certificates. A running call gets another hour.
-CONNECTION_AGE_OPTIONS: Final[Mapping[str, int]] = MappingProxyType(
-    {"max_connection_age_ms": 3_000_000, "max_connection_age_grace_ms": 3_600_000}
-)
+CONNECTION_AGE_OPTIONS: Final = frozendict(max_connection_age_ms=3_000_000, max_connection_age_grace_ms=3_600_000)
 #: gRPC's default deadline of a connection attempt.
 _CONNECT_MS_DEFAULT: Final = 20_000
 #: The maximum number of connections to one listener. Each uses about 20 kB.
