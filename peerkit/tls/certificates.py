@@ -93,7 +93,7 @@ class CertificateTls(Tls):
     checks_identities = True
 
     def __init__(self, directory: Path, *, roles: str | Iterable[str] = ()) -> None:
-        self._roles = _parse_roles(roles)
+        self._roles = parse_roles(roles)
         self.directory = directory
         self._lock = threading.Lock()
         self._expiry_log_limiter = LogLimiter(interval_seconds=86_400.0)
@@ -290,13 +290,6 @@ def _stat_files(directory: Path, *names: str) -> list[tuple[int, int, int]]:
             status = (directory / name).stat()
             file_stats.append((status.st_ino, status.st_ctime_ns, status.st_size))
     return file_stats
-
-
-def _parse_roles(entries: str | Iterable[str]) -> RoleMap:
-    try:
-        return parse_roles(entries)
-    except ValueError as error:
-        raise TlsError(f"tls_roles: {error}") from None
 
 
 def _check_same_holder(old: Identity, new: Identity, hosts: Iterable[str]) -> None:

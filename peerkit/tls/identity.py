@@ -15,6 +15,7 @@ from typing import Final
 
 lazy from cryptography import x509
 
+from peerkit.tls.errors import TlsError
 lazy from peerkit.tls.chains import PARSE_ERRORS, get_key_id, is_authority
 
 NODE: Final = "node"
@@ -79,22 +80,22 @@ def parse_roles(entries: str | Iterable[str]) -> RoleMap:
         The mapping for :func:`read_identity`.
 
     Raises:
-        ValueError: If an entry is malformed, a URI has two roles, or the entries name more than one cluster.
+        TlsError: If an entry is malformed, a URI has two roles, or the entries name more than one cluster.
     """
     text = entries if isinstance(entries, str) else ",".join(entries)
     roles: dict[str, tuple[str, str, str]] = {}
     for entry in filter(None, map(str.strip, text.split(","))):
         match = _ROLE_ENTRY_PATTERN.fullmatch(entry)
         if match is None:
-            raise ValueError(
+            raise TlsError(
                 f"invalid entry {entry!r}: expected URI=CLUSTER/ROLE with a complete SPIFFE id and the role node, "
                 "client or operator, such as spiffe://cluster.local/ns/shop/sa/kvstore=shop/node"
             )
         assignment = (match[1], urllib.parse.unquote(match[2]), match[3])
         if roles.setdefault(match[1], assignment) != assignment:
-            raise ValueError(f"{match[1]} is listed with two roles; keep one")
+            raise TlsError(f"{match[1]} is listed with two roles; keep one")
     if len(clusters := {cluster for _, cluster, _ in roles.values()}) > 1:
-        raise ValueError(f"all entries must name the same cluster, got {', '.join(sorted(clusters))}")
+        raise TlsError(f"all entries must name the same cluster, got {', '.join(sorted(clusters))}")
     return tuple(sorted(roles.values()))
 
 
@@ -102,7 +103,7 @@ def find_role_errors(entries: Iterable[str], *, has_tls: bool, cluster: str | No
     """Return the errors in the ``tls_roles`` setting of a node. If ``cluster`` is given, the entries must name it."""
     try:
         roles = parse_roles(entries)
-    except ValueError as error:
+    except TlsError as error:
         return [f"tls_roles: {error}"]
     if roles and not has_tls:
         return ["tls_roles: has no effect without tls; set tls too"]
