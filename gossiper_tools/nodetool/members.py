@@ -156,15 +156,11 @@ def list_members(view: GetClusterViewResponse, ring: DescribeRingResponse | None
     for member in map(Member.from_view, view.endpoints):
         key = (member.endpoint, member.host_id or "")
         if member.status not in _DEPARTED_STATUSES:
-            members.append(member)
+            is_newcomer = ring is not None and key not in entries and member.is_sharded
+            members.append(replace(member, ring_member=entries.pop(key, None), is_newcomer=is_newcomer))
         elif key in entries and not (entries[key].owned_count or entries[key].outgoing_count):
             # The roster drops it a round later. Until then, a finished decommission would look like a failed node.
             del entries[key]
-    members = [
-        replace(member, ring_member=entries.pop((member.endpoint, member.host_id or ""), None)) for member in members
-    ]
-    if ring is not None:
-        members = [replace(member, is_newcomer=member.ring_member is None and member.is_sharded) for member in members]
     # Gossip may know nothing about a member but its address.
     unmatched_endpoints = {endpoint for endpoint, _host_id in entries}
     members = [member for member in members if member.host_id or member.endpoint not in unmatched_endpoints]
