@@ -24,6 +24,7 @@ from antientropy.v1 import admin_pb2 as pb
 from gossiper import AsyncGossiper, GossipError, Status
 from peerkit.files import create_directory, read_file, replace_file
 from peerkit.logs import get_logger
+from peerkit.tasks import cancel_all
 
 logger = get_logger(__name__)
 
@@ -112,8 +113,7 @@ class RepairPause:
         try:
             yield
         finally:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+            await cancel_all(task)
 
     async def _watch(self, member: AsyncGossiper) -> None:
         async with aclosing(member.watch(PAUSE_KEY)) as updates:

@@ -21,6 +21,7 @@ from antientropy.repair.models import RangeSummary, RepairOptions, RepairState, 
 from antientropy.repair.running import finish_repair
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
+from peerkit.tasks import cancel_all
 
 logger = get_logger(__name__)
 
@@ -78,8 +79,7 @@ class Scheduler:
         task, self._task = self._task, None
         if task is not None:
             self._unregister_gauges()
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+            await cancel_all(task)
             self._engine.node.scheduled_rings.clear()
 
     def wake(self) -> None:

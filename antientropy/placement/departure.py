@@ -26,6 +26,7 @@ from antientropy.repair.local import LocalNode
 from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate
 from gossiper import AsyncGossiper, Gossiper
 from peerkit.logs import get_logger
+from peerkit.tasks import cancel_all
 
 logger = get_logger(__name__)
 
@@ -137,8 +138,7 @@ class Departure:
         """Cancel the repairs that fetch the rows again after a failed leave."""
         task, self._return_task = self._return_task, None
         if task is not None:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+            await cancel_all(task)
 
     async def _leave_placement(self) -> None:
         try:

@@ -32,6 +32,7 @@ from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import translate_errors
 from antientropy.scanned.replica import ScannedReplica
 from antientropy.v1 import repair_pb2 as pb
+from peerkit.tasks import cancel_all
 
 #: The interval between the reports of slow work, which show the caller that this node is alive.
 _REPORT_INTERVAL_SECONDS: Final = 1.0
@@ -89,8 +90,7 @@ async def _report_during[Report](
             yield build_report()
         task.result()
     finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+        await cancel_all(task)
 
 
 class _Drops:

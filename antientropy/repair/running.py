@@ -31,6 +31,7 @@ from antientropy.repair.models import (
 from antientropy.repair.outcome import Outcome
 from antientropy.v1.admin_pb2 import RepairPart
 from peerkit.rpc.channels import is_cancelling
+from peerkit.tasks import cancel_all
 from peerkit.tracing import span
 
 _OVERLAP_POLL_SECONDS: Final = 0.1
@@ -123,8 +124,7 @@ class RunningRepairs:
         finally:
             if not task.done():
                 repair.cancel_reason = repair.cancel_reason or "the client disconnected or its deadline expired"
-                task.cancel()
-                await asyncio.gather(task, return_exceptions=True)
+                await cancel_all(task)
             self._unregister(repair)
 
     async def copy(self, copying: Coroutine[None, None, None]) -> None:
@@ -153,9 +153,7 @@ class RunningRepairs:
         self._is_stopped = True
         for repair in self._repairs.values():
             repair.cancel_reason = "this node was stopped"
-        for task in (tasks := [*self._tasks.values(), *self._copy_tasks]):
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*self._tasks.values(), *self._copy_tasks)
 
     def _describe_overlap(self, keyspace: str, ranges: Sequence[SelectedRange]) -> str:
         """Return a clause that names a running repair which overlaps ``ranges``, or an empty string."""

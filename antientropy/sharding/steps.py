@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from antientropy.errors import AntiEntropyError, StoreClosedError, StoreCorruptError, StoreError, StoreInUseError
@@ -11,6 +11,7 @@ from antientropy.sharding.context import NodeContext
 from antientropy.sharding.reporter import Reporter
 from gossiper import GossipError
 from peerkit.logs import LogLimiter, get_logger
+from peerkit.tasks import cancel_all
 
 logger = get_logger(__name__)
 
@@ -53,7 +54,7 @@ class Steps:
 
     async def stop(self) -> None:
         """Cancel those tasks."""
-        await cancel_all(self._tasks)
+        await cancel_all(*self._tasks)
 
     async def _repeat(self, step: Step) -> None:
         while not self._commands.stop_reason:
@@ -82,10 +83,3 @@ class Steps:
         if ring.digest == digest and not self._commands.has_left:
             await ring.wait_for_change(interval_seconds)
         await asyncio.sleep(_PAUSE_INTERVALS * interval_seconds)
-
-
-async def cancel_all(tasks: Collection[asyncio.Task[None]]) -> None:
-    """Cancel ``tasks``, and wait until they have ended."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

@@ -10,6 +10,8 @@ from enum import Enum
 from functools import partial
 from typing import Any, Final, TypeAlias
 
+from peerkit.tasks import cancel_all
+
 Link: TypeAlias = tuple[str, str]
 """One direction of a connection, as (source endpoint, target endpoint)."""
 UnaryHandler: TypeAlias = Callable[[str, bytes, str], bytes | Coroutine[Any, Any, bytes]]
@@ -321,9 +323,7 @@ class MemoryNetwork:
 
     async def close(self) -> None:
         """Cancel all unary handlers that are still running, and wait for them to exit."""
-        for task in list(self._handler_tasks):
-            task.cancel()
-        await asyncio.gather(*self._handler_tasks, return_exceptions=True)
+        await cancel_all(*self._handler_tasks)
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
@@ -558,9 +558,7 @@ class MemoryNetwork:
                     yield data
         finally:
             del self._calls[response_pipe.put_nowait]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all(*tasks)
 
 
 class _Pipe(asyncio.Queue[bytes | Exception | None]):
