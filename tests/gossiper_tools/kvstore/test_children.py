@@ -1,5 +1,6 @@
 """Tests the child processes of local clusters."""
 
+import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from gossiper_tools.kvstore.devcluster.children import Child, wait_until
+from gossiper_tools.kvstore.devcluster.processes import find_program
 
 
 @pytest.fixture
@@ -57,3 +59,9 @@ def test_child_can_be_stopped_wherever_a_signal_has_interrupted_its_parent(child
     child.request_stop()
     wait_until(lambda: not child.is_running, "the exit of the child was not noticed", seconds_max=30)
     assert child.wait() == -signal.SIGTERM
+
+
+@pytest.mark.parametrize("program", [str(Path(sys.executable).with_name("kvstore")), "kvstore/__main__.py"])
+def test_suggested_program_exists_however_the_cluster_was_started(program, monkeypatch) -> None:
+    monkeypatch.setattr(sys, "argv", [program, "cluster"])
+    assert os.access(find_program(), os.X_OK)
