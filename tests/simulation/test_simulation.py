@@ -188,6 +188,17 @@ def test_run_is_deterministic(kind: list[str]) -> None:
 
 
 @pytest.mark.slow
+def test_failed_start_is_replayed_exactly() -> None:
+    """The error of such a start names the data directory, which is temporary."""
+    for seed in (114, 105, *range(100, 150)):  # The later seeds stand in if a change alters the first runs.
+        options = Options(seed=seed, seconds=20, nodes=3)
+        if "start failed" in (result := run_seed(options)).counts:
+            assert run_seed(options) == result
+            return
+    pytest.fail("no start has failed")
+
+
+@pytest.mark.slow
 def test_violation_is_reported_with_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.simulation.liveness.SILENCE_SECONDS_MIN", 1e9)
     result = CliRunner().invoke(main, ["--seed", "100", "--count", "3", "--seconds", "50"])

@@ -71,8 +71,9 @@ class World:
         return Random(f"{self.options.seed}/{name}")
 
     def log(self, line: str) -> None:
-        """Add a line to the trace."""
+        """Add a line to the trace, without the temporary directory, which differs between replays."""
         self._loop = self._loop or asyncio.get_running_loop()
+        line = line.replace(str(self._directory), "...")
         line = f"{self._loop.time() - START_MONOTONIC_SECONDS:9.3f} {line}"
         self._hash.update(line.encode())
         self.trace.append(line)
