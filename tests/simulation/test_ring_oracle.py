@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from effort import one_in_ci
 
 from antientropy import engine, scheduler
 from antientropy.core import repair_schedule
@@ -170,8 +171,7 @@ def test_seed_is_replayed_exactly() -> None:
     assert run_seed(options) == result
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("defect", DEFECTS)
+@pytest.mark.parametrize("defect", one_in_ci("a node with strays receives rows", DEFECTS))
 def test_defect_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert_defect_is_found(DEFECTS[defect], monkeypatch, 3, 20)  # Every third seed has as many copies.
 

@@ -1,6 +1,7 @@
 """A few random schedules of faults, and proof that their oracle can fail. ``make soak`` runs thousands."""
 
 import pytest
+from effort import in_soak
 
 from gossiper.testing import Crossing, Fault, FaultKind
 from tests.simulation.schedules import MODES, OracleError, Schedule
@@ -22,7 +23,7 @@ def test_schedule_is_reproducible() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("lost_messages", "reason"), [(300, "healthy_convicted"), (10**9, "views")])
+@pytest.mark.parametrize(("lost_messages", "reason"), [(300, "healthy_convicted"), *in_soak((10**9, "views"))])
 def test_oracle_detects_outage_that_is_not_in_the_schedule(lost_messages: int, reason: str) -> None:
     schedule = Schedule(1, "monitors")
     choose_fault = schedule.network.faults

@@ -4,6 +4,7 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from effort import one_in_ci
 
 from antientropy.core.rows import Row
 from antientropy.map.file import MapFile
@@ -23,6 +24,7 @@ def save_no_tombstones(file: MapFile, rows: Any) -> None:
 
 
 DEFECTS = {
+    "no saved rows": (MapFile, "save", lambda *_: None),
     "no repair": (MapReplicator, "_repair", do_nothing),
     "no copy at the start": (MapReplicator, "_try_to_copy", AsyncMock(return_value=True)),
     "no saved tombstones": (MapFile, "save", save_no_tombstones),
@@ -31,8 +33,7 @@ DEFECTS = {
 
 
 @pytest.mark.slow
-@pytest.mark.soak
-@pytest.mark.parametrize("defect", DEFECTS)
+@pytest.mark.parametrize("defect", one_in_ci("no saved rows", DEFECTS))
 def test_defect_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*DEFECTS[defect])
     results = (run_seed(Options(seed=seed, map=True)) for seed in range(60))
