@@ -200,8 +200,18 @@ def test_joining_ten_thousand_members_takes_bytes_in_proportion(monkeypatch: pyt
     assert large["join_gzip_mb"] <= 1.5
 
 
+#: Runs the benchmark with a rolling restart of one member in three. The real one takes longer than all of its tables.
+DIGESTS_WITH_SHORT_RESTART = """
+from benchmarks.gossip import digests
+from benchmarks.support import rolling_restart
+rolling_restart.MEMBERS, rolling_restart.RESTARTS = 3, 1
+digests.main()
+"""
+
+
 def run_digests_without_java(*arguments: str) -> str:
-    command = [sys.executable, "-m", "benchmarks.gossip.digests", *arguments]
+    program = ["-c", DIGESTS_WITH_SHORT_RESTART] if arguments else ["-m", "benchmarks.gossip.digests"]
+    command = [sys.executable, *program, *arguments]
     return subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PATH": "/nonexistent"}, text=True)
 
 
@@ -284,7 +294,7 @@ def test_metadata_adds_its_bytes_and_hides_the_records(tmp_path: Path) -> None:
     for scenario, copies in (digests.RESTART, 1), (digests.JOIN, 9), (digests.ALL_DIFFER, 0):
         stored = load_stored_digests()[scenario.title, 10, MONITORS]
         assert (cases[scenario.title]["bytes"] - stored["bytes"]) // 1000 == copies
-    assert result["rolling_restart"]["sent_bytes"] > 400_000
+    assert result["rolling_restart"]["sent_bytes"] > 7_500, "the short restart takes 3,300 bytes without metadata"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

@@ -412,7 +412,7 @@ def test_each_release_finds_the_updates_of_the_other(
     nodes = start_ring({"old": old, "new": new}, tmp_path, exit_stack)
     expected = {f"key{number}": 1 for number in range(50_000)}
     for node in nodes:
-        node.call("write", expected)
+        node.call("write_json", json.dumps(expected))
     searches = itertools.product((20, 7_000), zip(nodes, ("sketch", "descent"), strict=True))
     for version, (count, (coordinator, strategy)) in enumerate(searches, 2):
         for side, node in enumerate(nodes):
@@ -421,7 +421,7 @@ def test_each_release_finds_the_updates_of_the_other(
             expected |= updates
         result = new.run_nodetool(coordinator, "repair")
         assert (result["rows_moved"], result["strategies"].keys() - {"rows"}) == (count + 2, {strategy})
-        assert [node.call("read") for node in nodes] == [expected, expected]
+        assert [json.loads(node.call("read_json")) for node in nodes] == [expected, expected]
 
 
 # -- a sharded store in an application's database --------------------------------------------------------------------

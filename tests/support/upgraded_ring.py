@@ -3,6 +3,7 @@
 The seeds are the first ring. Like ``upgraded_app``, it runs on the last release too.
 """
 
+import json
 import threading
 from pathlib import Path
 
@@ -47,6 +48,13 @@ class RingNode:
     def read(self) -> dict[str, int]:
         with self._lock:
             return self._versions.copy()
+
+    def write_json(self, text: str) -> None:
+        """Do the same as ``write`` for many rows, which take XML-RPC seconds to encode."""
+        self.write(json.loads(text))
+
+    def read_json(self) -> str:
+        return json.dumps(self.read())
 
     def set_ring(self, ring: list[str]) -> None:
         self._ring = ring
