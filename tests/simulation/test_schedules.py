@@ -9,7 +9,7 @@ from tests.simulation.schedules import MODES, OracleError, Schedule
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, *in_soak(2, 3)])
 def test_cluster_comes_to_rest_and_convicts_no_healthy_member(seed: int, mode: str) -> None:
     Schedule(seed, mode).run()
 

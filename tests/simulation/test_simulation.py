@@ -4,6 +4,7 @@ import asyncio
 import os
 import subprocess
 import sys
+from collections.abc import Iterable
 from dataclasses import replace
 from random import Random
 
@@ -35,12 +36,12 @@ from tests.simulation.store.faults import STORE_FAULTS
 #: In 871036, a node joins through a member that has convicted all others, and that then falls silent.
 #: In 910143, the first poll of a newcomer is lost, and its clock steps back to before the start of all others.
 #: In 2100149, a node with a slow clock loses its disk, and reuses a generation whose state no running peer has held.
-GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203, 871036, 910143, 2100149)
+GOSSIP_SEEDS = (*in_soak(14), 100, 101, 104, 8901203, 871036, 910143, 2100149)
+#: The seeds of a store run until each expected event has occurred. The later ones stand in if a change alters a run.
+#: The first seed once made a coordinator finish its decommission during a request.
 #: Seed 28 has the real placement, several data centers and shared sessions.
-#: The last seed once made a coordinator finish its decommission during a request.
-STORE_SEEDS = (*range(8), 28, 8910036)
-#: These run until each fault of a database has occurred. The later ones stand in if a change alters the first runs.
-DATABASE_SEEDS = (1, 2, 25, 27, 37, 12, 8, 41, 40, 51, 14, 0, 11, *range(42, 51))
+STORE_SEEDS = (8910036, 28, 2, 6, 7, 3, 0, 1, 4, 5)
+DATABASE_SEEDS = (2, 27, 1, 25, 37, 12, 8, 41, 40, 51, 14, 0, 11, *range(42, 51))
 UPDATE_COUNTS = {
     "updates",
     "updates aborted",
@@ -50,19 +51,30 @@ UPDATE_COUNTS = {
 }
 #: The first of these seeds recycles members, and the others inject faults.
 #: In 881045, the only seed is replaced while another node knows no peer.
-LEADER_SEEDS = (0, 18, 129, 925, 881045)
+LEADER_SEEDS = (0, 18, 129, *in_soak(925), 881045)
 #: One seed per family. In the others, a leader meets another one, loses its majority, stops as a candidate starts,
 #: or crashes repeatedly.
 JOB_SEEDS = (*range(len(FAMILIES)), 27, 483, 693, 1170, 1800, 1936, 6601029, 7803087, 8160245, 8301077, 8692610)
 #: With the first seed, the cluster collapses if the rules for overload are removed.
 #: In the second, the overload shifts the renewals of the heartbeat streams, and the rate is still 10 % higher.
-OVERLOAD_SEEDS = (235, 790002)
+OVERLOAD_SEEDS = (235, *in_soak(790002))
 
 
 def assert_no_violation(options: Options) -> dict[str, int]:
     result = run_seed(options)
     assert result.violation is None, "\n".join([*result.trace, str(result.violation), options.command()])
     return result.counts
+
+
+def assert_store_covers(expected: set[str], seeds: Iterable[int], *, database: bool = False) -> None:
+    """Run seeds of the store, none of which may violate an invariant, until each ``expected`` event has occurred."""
+    missing = expected | {"writes", "reads", "requests that had to succeed"}
+    for seed in seeds:
+        counts = assert_no_violation(Options(seed=seed, store=True, database=database, seconds=STORE_SECONDS))
+        missing -= {name for name, count in counts.items() if count}
+        if not missing:
+            break
+    assert not missing
 
 
 @pytest.mark.slow
@@ -78,33 +90,29 @@ def test_gossipers_converge_after_faults(seed: int) -> None:
 
 @pytest.mark.slow
 def test_store_is_linearizable_and_comes_to_rest() -> None:
-    covered: set[str] = set()
-    for seed in STORE_SEEDS:
-        counts = assert_no_violation(Options(seed=seed, store=True, seconds=STORE_SECONDS))
-        covered.update(name for name, count in counts.items() if count)
-    assert covered >= {"writes", "reads", "requests that had to succeed", "rows dropped", "tombstones purged"}
-    assert covered >= {"shared sessions", "seeds with several data centers"}
-    assert covered >= UPDATE_COUNTS | {"updates after a late start"}
+    expected = {"rows dropped", "tombstones purged", "shared sessions", "seeds with several data centers"}
+    assert_store_covers(expected | UPDATE_COUNTS | {"updates after a late start"}, STORE_SEEDS)
 
 
 @pytest.mark.slow
 def test_store_in_a_failing_database_is_linearizable_and_comes_to_rest() -> None:
-    missing = {"writes", "reads", "requests that had to succeed", "scans of a backup", "crashes before save"}
-    missing |= {"failures before table write", "failures after table write"}
-    missing |= {"outside edits", "restarts with a changed table", "lost commits", "rows restored", "rows undone"}
-    missing |= {"converted keys", "converted values", "checks of a broken table", *UPDATE_COUNTS}
-    for name in ("scan", "get", "save", "drop"):
-        missing |= {f"failures {moment} {name}" for moment in ("before", "within", "after")}
-    for seed in DATABASE_SEEDS:
-        counts = assert_no_violation(Options(seed=seed, store=True, database=True, seconds=STORE_SECONDS))
-        missing -= {name for name, count in counts.items() if count}
-        if not missing:
-            break
-    assert not missing
+    expected = {"updates", "failures after save", "outside edits", "rows restored", "rows undone"}
+    assert_store_covers(expected, DATABASE_SEEDS, database=True)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [pytest.param(LEADER_SEEDS[0], marks=pytest.mark.slow), *LEADER_SEEDS[1:]])
+@pytest.mark.soak
+def test_store_survives_each_fault_of_its_database() -> None:
+    expected = {"scans of a backup", "crashes before save", "failures before table write", "failures after table write"}
+    expected |= {"outside edits", "restarts with a changed table", "lost commits", "rows restored", "rows undone"}
+    expected |= {"converted keys", "converted values", "checks of a broken table", *UPDATE_COUNTS}
+    for name in ("scan", "get", "save", "drop"):
+        expected |= {f"failures {moment} {name}" for moment in ("before", "within", "after")}
+    assert_store_covers(expected, DATABASE_SEEDS, database=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", LEADER_SEEDS)
 def test_leadership_is_fenced_available_and_recovers(seed: int) -> None:
     counts = assert_no_violation(Options(seed=seed, leaders=True, seconds=30))
     assert counts["tenures"] > 1
@@ -137,6 +145,7 @@ def test_leader_with_a_broken_job_may_pass_the_role_to_a_member_that_pauses(seed
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_failover_is_measured_from_the_first_detection() -> None:
     """In this seed, members detect the crash from heartbeats, and some do so only after the successor has claimed."""
     result = run_seed(Options(seed=1, leaders=True, seconds=1))
@@ -151,6 +160,7 @@ def test_starved_members_are_not_convicted_and_return_to_idle(seed: int) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_starved_member_may_be_convicted_once_each_voter_has_probed_for_the_longest_timeout(monkeypatch) -> None:
     # This rare case needs the load of members that ignore the checksums in heartbeats, as those of 0.5.0 do.
     monkeypatch.setattr("gossiper.core.exchange.rounds.ExchangeSchedule.record_checksum", lambda *_: None)
