@@ -5,6 +5,7 @@ from contextlib import ExitStack, suppress
 
 import httpx
 import pytest
+from effort import one_in_ci
 from example_programs import CLIENT, Programs, request_json
 from pages import find_example, find_files
 
@@ -57,7 +58,7 @@ def programs(tmp_path):
         yield programs
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", one_in_ci("gunicorn", SERVERS))
 def test_web_workers_that_are_recycled_lose_no_cart(server, programs, tmp_path, eventually):
     (tmp_path / "shop.py").write_text(FILES["shop.py"] + RECIPE.replace("Sharded", "AsyncSharded") + FASTAPI_VIEWS)
     (tmp_path / "catalog.py").write_text(FILES["catalog.py"] + RECIPE + FLASK_VIEWS)

@@ -1,4 +1,7 @@
-"""Eight writers count one key through a rolling restart and a join of real processes."""
+"""Eight writers count one key through a rolling restart and a join of real processes.
+
+In CI, the simulation of the store checks the same promise, and the rolling upgrade runs updates in real processes.
+"""
 
 import threading
 import uuid
@@ -7,14 +10,13 @@ from contextlib import ExitStack
 
 import psycopg
 import pytest
-from effort import in_soak
 from example_programs import Programs
 from postgres import run_postgres
 
 from antientropy import ShardedStore, ShardedStoreError
 from gossiper import Gossiper
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.soak]
 
 MEMBER = """
 import sqlite3, sys
@@ -43,7 +45,7 @@ def create_databases(kind, directory, stack):
     return [server.replace("/postgres?", f"/carts{number}?") for number in range(4)]
 
 
-@pytest.mark.parametrize(("kind", "count"), [("sqlite", 200), *in_soak(("sqlite", 2_000), ("postgresql", 2_000))])
+@pytest.mark.parametrize(("kind", "count"), [("sqlite", 2_000), ("postgresql", 2_000)])
 def test_no_increment_is_lost_or_doubled(kind, count, tmp_path, eventually):
     results, unknown, is_done = [], [], threading.Event()
 

@@ -101,7 +101,7 @@ DAMAGED_KEYS = ("cart1", "cart2", "cart3", "cart4", "intruder")
 
 
 @pytest.mark.parametrize(
-    ("moment", "count", "factor"), [("read", 3, 3), ("start", 3, 3), ("start", 2, 3), ("idle", 2, 2)]
+    ("moment", "count", "factor"), [("read", 3, 3), ("start", 2, 3), ("idle", 2, 2), *in_soak(("start", 3, 3))]
 )
 def test_damaged_table_is_restored_and_its_keys_are_logged(moment, count, factor, caplog):
     @in_cluster
@@ -151,9 +151,18 @@ WRONG_TABLES = {
 }
 
 
-@pytest.mark.parametrize("rows", WRONG_TABLES.values(), ids=WRONG_TABLES)
-@pytest.mark.parametrize("wrong", ["all functions", "scan"])
-def test_wrong_table_is_refused_at_a_start_and_nothing_changes(rows, wrong):
+@pytest.mark.parametrize(
+    ("wrong", "table"),
+    [
+        ("all functions", "other keys"),
+        ("scan", "the same keys"),
+        ("scan", "one row"),
+        *in_soak(("all functions", "the same keys"), ("all functions", "one row"), ("scan", "other keys")),
+    ],
+)
+def test_wrong_table_is_refused_at_a_start_and_nothing_changes(wrong, table):
+    rows = WRONG_TABLES[table]
+
     @in_cluster
     async def _(cluster):
         first, _, last = shops = await start_filled(cluster)

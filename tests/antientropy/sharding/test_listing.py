@@ -4,6 +4,7 @@ import asyncio
 import tracemalloc
 
 import pytest
+from effort import in_soak
 from replicated_dicts import in_cluster
 
 from antientropy import AsyncShardedStore, MemoryRowStore, ShardedStore, ShardedStoreError
@@ -31,7 +32,8 @@ async def start(cluster, count):
     return stores
 
 
-@pytest.mark.parametrize("event", ["join", "kill", "leave", "writes"])
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["join", "kill", "writes", *in_soak("leave")])
 def test_scan_returns_each_key_once(event):
     @in_cluster
     async def _(cluster):

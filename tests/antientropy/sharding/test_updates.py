@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 from dict_database import DictDatabase
+from effort import in_soak
 from replicated_dicts import fail, in_cluster
 
 from antientropy import AsyncShardedStore, MemoryRowStore, RepairConfig, ShardedStore, ShardedStoreError
@@ -361,7 +362,7 @@ def test_value_of_an_overtaken_update_is_returned_only_if_it_stays(read):
         assert [await first, await second, await c.carts.get("cart")] == ["outcome_unknown", "outcome_unknown", "A"]
 
 
-@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("is_deleted", [True, *in_soak(False)])
 def test_requests_that_are_suspended_until_the_promise_is_purged_return_no_lost_value(is_deleted):
     @in_cluster
     async def _(cluster):

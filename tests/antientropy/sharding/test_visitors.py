@@ -7,11 +7,14 @@ from uuid import UUID
 import grpc
 import pytest
 from dict_database import DictDatabase
+from effort import in_soak
 from replicated_dicts import in_cluster
 
 from antientropy import AsyncShardedStore, RepairConfig, SchedulerSettings, ShardedStoreError, StoreError
 from antientropy.repair.rpc.transport import CallError
 from antientropy.sharding.core.roster import Roster
+
+pytestmark = pytest.mark.slow
 
 CARTS = {f"cart{number}": f"items{number}" for number in range(40)}
 QUICK_PURGE = {"config": RepairConfig(propagation_delay_seconds=5), "schedule": SchedulerSettings(period_seconds=30)}
@@ -88,8 +91,15 @@ def test_import_of_a_visitor_brings_back_no_purged_key():
         assert (await carts.import_rows((CARTS | {"new": "cart"}).items), await carts.get("cart1")) == (0, None)
 
 
-@pytest.mark.parametrize("kind", ["no rows", "standby"])
-@pytest.mark.parametrize("end", ["kill", "stop", "leave"])
+@pytest.mark.parametrize(
+    ("kind", "end"),
+    [
+        ("no rows", "kill"),
+        ("standby", "stop"),
+        ("standby", "leave"),
+        *in_soak(("standby", "kill"), ("no rows", "stop"), ("no rows", "leave")),
+    ],
+)
 def test_visitors_own_nothing_and_their_end_needs_no_operator(kind, end):
     @in_cluster
     async def _(cluster):

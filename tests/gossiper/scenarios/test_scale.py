@@ -5,6 +5,7 @@ from collections import Counter
 from random import Random
 
 import pytest
+from effort import in_soak
 from members import Members, cluster_of, delay_by
 
 from gossiper import AsyncGossiper, LifecycleError, UserEvent
@@ -78,7 +79,7 @@ async def test_cold_start_and_idle_traffic_are_bounded_per_member(cluster: Membe
     await kill_all(cluster)
 
 
-@pytest.mark.parametrize(("lost_count", "seconds_max"), [(1, 5.5), (20, 15), (32, 60)])
+@pytest.mark.parametrize(("lost_count", "seconds_max"), [(1, 5.5), (32, 60), *in_soak((20, 15))])
 @cluster_of(0, data_dir=None)
 async def test_members_that_vanish_together_are_convicted_and_no_others(
     cluster: Members, lost_count: int, seconds_max: float
