@@ -35,7 +35,8 @@ def encode_value(key: object, value: object) -> bytes:
         return encode_field(value)
     except TypeError:
         problem = f"the value of the key {key!r:.200} must be str, bytes or int, got {type(value).__name__}"
-        raise TypeError(f"{problem}; convert it, for example with json.dumps()") from None
+        advice = "to remove the key, call delete()" if value is None else "convert it, for example with json.dumps()"
+        raise TypeError(f"{problem}; {advice}") from None
 
 
 def decode_field(data: bytes) -> Field:

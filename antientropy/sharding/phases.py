@@ -254,7 +254,7 @@ class PhaseRunner:
         failures: dict[str, RequestError] = {}
 
         def describe() -> str:
-            return self._describe_uncounted(phase.view, dict.fromkeys(calls.values(), "has not replied") | failures)
+            return self._describe_uncounted(phase.view, dict.fromkeys(calls.values(), "has not replied yet") | failures)
 
         while not is_quorum(results):
             if now() >= phase.deadline:
@@ -268,7 +268,8 @@ class PhaseRunner:
             if not is_quorum([*results, *calls.values()]):
                 await self._refresh_view(phase, failures)
                 self.check_membership()
-                raise RequestError(f"too many replicas failed{describe()}", _combine_reasons(failures.values()))
+                message = f"too many replicas failed{describe()}; see `nodetool status`"
+                raise RequestError(message, _combine_reasons(failures.values()))
             timeout_seconds = min(phase.deadline - now(), SPECULATIVE_RETRY_SECONDS if spares else self.timeout_seconds)
             done, _ = await asyncio.wait(calls, timeout=timeout_seconds, return_when=asyncio.FIRST_COMPLETED)
             if not done:

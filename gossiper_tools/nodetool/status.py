@@ -40,6 +40,7 @@ if TYPE_CHECKING:  # A dataclass would load the module behind a lazy name.
     from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetNodeInfoResponse
 
 #: The polling interval of ``--wait-alive``. It adds no noticeable delay, yet is much longer than a poll takes.
+_NO_ROWS_REASON: Final = "keeps no rows of the sharded store"
 WAIT_POLL_SECONDS: Final = 0.2
 WAIT_SECONDS_DEFAULT: Final = 30.0
 
@@ -217,7 +218,7 @@ def _explain_uncounted(member: Member, *, is_sharded: bool) -> str:
         return ""
     # A script goes on to send requests, or to stop the next node, so a sharded node must have its rows.
     if not member.is_sharded:
-        return "keeps no rows of the sharded store, so lower --wait-alive"
+        return _NO_ROWS_REASON
     if not member.serving:
         return f"not serving: {escape_unprintable(member.health_reason or '(no reason)')}"
     if member.state[1] == "joining":
@@ -234,6 +235,8 @@ def _describe_shortfall(members: Sequence[Member], required_count: int) -> str:
         endpoints.setdefault(_explain_uncounted(member, is_sharded=is_sharded), []).append(member.endpoint)
     if (count := len(endpoints.pop("", ()))) >= required_count:
         return ""
+    if (without_rows := endpoints.pop(_NO_ROWS_REASON, [])) and not endpoints:  # Others are the likelier cause.
+        endpoints[f"{_NO_ROWS_REASON}, so lower --wait-alive"] = without_rows
     others = ", ".join(f"{format_endpoints(names)} ({reason})" for reason, names in endpoints.items())
     cause = f"not counted: {others}" if others else "the queried node knows no other members, so check their seeds"
     return f"{count} of {required_count} nodes are {'serving' if is_sharded else 'alive'}; {cause}"
@@ -244,8 +247,8 @@ def _wait_alive(
 ) -> tuple[StatusView | None, str]:
     """Poll until ``alive_count`` nodes are alive. Return the last view and an error message (empty on success)."""
     deadline = time.monotonic() + wait_seconds
+    view, error_message = None, ""
     while True:
-        view = None
         # Limit each call to the remaining time in case the node hangs, but give the last call a chance to succeed.
         remaining_seconds = max(WAIT_POLL_SECONDS, round(deadline - time.monotonic(), 1))
         try:
@@ -257,7 +260,8 @@ def _wait_alive(
             elif not (error_message := _describe_shortfall(view.members, alive_count)):
                 return view, ""
         except UnreachableError as error:
-            error_message = error.message.rstrip(".")
+            if time.monotonic() < deadline or not error_message:  # The last call may only have had too little time.
+                view, error_message = None, error.message.rstrip(".")
         if time.monotonic() >= deadline:
             return view, error_message
         time.sleep(WAIT_POLL_SECONDS)

@@ -22,6 +22,7 @@ from antientropy import (
     Row,
     ShardedStore,
     ShardedStoreError,
+    SqlRowStore,
     StoreFullError,
 )
 from antientropy.errors import PeerError, StaleReplicaError
@@ -162,3 +163,14 @@ def test_traceback_names_the_exported_class() -> None:
 def test_error_can_leave_a_worker_process(error: Exception) -> None:
     received = pickle.loads(pickle.dumps(error))
     assert (type(received), str(received), vars(received)) == (type(error), str(error), vars(error))
+
+
+def test_none_as_a_value_and_a_url_as_a_function_name_what_to_use() -> None:
+    with pytest.raises(TypeError, match="lambda"):
+        SqlRowStore("postgresql:///shop", "carts")
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        _, carts = await start_store(cluster, replication_factor=1)
+        with pytest.raises(TypeError, match="delete"):
+            await carts.put("ada", None)
