@@ -39,7 +39,7 @@ _OVERLAP_POLL_SECONDS: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """What this node runs of a repair. By default, it runs all steps."""
+    """Selects the steps of a repair that this node runs. By default, it runs all of them."""
 
     run: Callable[[RepairCoordinator], Awaitable[None]] = RepairCoordinator.run
     earlier_findings: Outcome = field(default_factory=Outcome)
@@ -49,7 +49,7 @@ class Role:
 
     @classmethod
     def for_part(cls, part: RepairPart) -> Role:
-        """Return the role for a part. Its updates show that it is alive, and its log must not read as the whole's."""
+        """Return the role for a part, which logs quietly, and sends updates while it waits to show that it is alive."""
         failed = Outcome(failed_peers=dict.fromkeys(part.failed, "has failed earlier in the repair"))
         return cls(partial(RepairCoordinator.run_part, part=part), failed, logging.DEBUG, wait_report_seconds=0.0)
 
