@@ -1,7 +1,9 @@
 """Tests that the errors of a sharded store name their cause and the next step."""
 
 import asyncio
+import logging
 import pickle
+import re
 import traceback
 from typing import Any
 from unittest.mock import patch
@@ -174,3 +176,46 @@ def test_none_as_a_value_and_a_url_as_a_function_name_what_to_use() -> None:
         _, carts = await start_store(cluster, replication_factor=1)
         with pytest.raises(TypeError, match="delete"):
             await carts.put("ada", None)
+
+
+def test_member_without_rows_logs_once_why_it_keeps_waiting(caplog: pytest.LogCaptureFixture) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores: list[AsyncShardedStore] = []
+        await cluster.start_node(setup=lambda member: stores.append(AsyncShardedStore(member, "carts", None)))
+        waiting = asyncio.create_task(stores[0].wait_ready())
+        await asyncio.sleep(3)
+        assert "not found" not in caplog.text
+        await asyncio.sleep(100)
+        assert caplog.text.count("not found") == 1
+        await start_store(cluster, replication_factor=1)
+        await waiting
+
+
+@in_sharded_cluster
+async def test_new_member_logs_the_copy_that_has_filled_it(
+    cluster: ShardedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    await cluster.grow_and_fill(3)
+    with caplog.at_level(logging.INFO, "antientropy"):
+        await cluster.start(4)
+        await cluster.settle()
+    assert re.search(r"copied \d+ partitions from", caplog.text)
+
+
+def test_update_that_gets_no_turn_says_that_the_key_is_busy() -> None:
+    async def hold(_old: object) -> int:
+        await asyncio.sleep(3)
+        return 1
+
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        _, slow = await start_store(cluster, replication_factor=1, updates=True)
+        _, hasty = await start_store(cluster, updates=True, request_timeout_seconds=1)
+        await hasty.wait_ready()
+        await asyncio.sleep(20)
+        holding = asyncio.create_task(slow.update("ada", hold))
+        await asyncio.sleep(0.5)
+        with pytest.raises(ShardedStoreError, match="other updates") as caught:
+            await hasty.update("ada", lambda _: 2)
+        assert (caught.value.reason, await holding, await hasty.get("ada")) == ("overloaded", 1, 1)
