@@ -3,7 +3,6 @@
 import heapq
 from typing import Final
 
-from gossiper.core.detection.evidence import SlownessEvidence, compute_timeout_factor
 from gossiper.core.detection.local_health import OVERLOAD_SCORE, LocalHealth, compute_multiplier
 from gossiper.core.detection.phi import NormalModel, PhiEstimator
 from gossiper.core.detection.watches import Watch
@@ -11,6 +10,7 @@ from gossiper.core.model.member import Member
 from gossiper.core.model.timer import Timer
 from gossiper.core.state.cluster import ClusterState
 from gossiper.core.state.investigation import Investigation
+from gossiper.limits import HEALTH_SCORE_MAX
 
 #: A heartbeat is late after this many intervals or this fraction of the suspicion timeout, whichever is longer.
 LATE_HEARTBEAT_INTERVALS: Final = 1.25
@@ -19,6 +19,10 @@ LATE_FRACTION: Final = 1 / 2
 VALID_INTERVALS: Final = 3
 #: The number of suspicion timeouts for which the health score in a reply, or the success of a relay, is remembered.
 MEMORY_TIMEOUTS: Final = 7
+#: The least factor that extends the timeout of a member that shows that it is running. It may only be busy.
+RUNNING_TIMEOUT_FACTOR: Final = 4.0
+#: The factor for a seed while a crowd joins through it. With 200 processes on two cores, calls waited for 30 s.
+CROWDED_SEED_TIMEOUT_FACTOR: Final = 15.0
 #: The amount by which a timer may fire early, because clocks are not exact.
 TIMER_RESOLUTION_SECONDS: Final = 0.001
 
@@ -86,19 +90,32 @@ class Timeouts(Timer):
 
     def get_vote_timeout(self, member: Member, investigation: Investigation) -> float:
         """Return the seconds of silence after which this node votes, given everything that may make the member slow."""
+        return self._get_regular_timeout(member) * self._compute_timeout_factor(member, investigation)
+
+    def _compute_timeout_factor(self, member: Member, investigation: Investigation) -> float:
+        """Weigh the evidence. Each term protects a member that is slow, starting or only partly reachable."""
         state, watch = self._state, self.find_watch(member)
         since = state.now.monotonic - self.memory_seconds
-        scores = [peer.health_score for peer in state.peers.slow if peer.replied_at > since]
-        was_anyone_slow = bool(scores) or self.health.raised_at > since
-        evidence = SlownessEvidence(
-            local_score=self.health.score,
-            member_score=self._get_score(member),
-            second_highest_score=heapq.nlargest(2, [0, 0, *scores])[1],
-            is_crowded=was_anyone_slow and state.is_cluster_forming,
-            is_seed=member.endpoint in state.seeds,
-            shows_life=member.running_at > investigation.probing_since or (watch is not None and watch.is_renewing),
-        )
-        return self._get_regular_timeout(member) * compute_timeout_factor(evidence)
+        peer_scores = [peer.health_score for peer in state.peers.slow if peer.replied_at > since]
+        # A slow observer misses replies, and a slow member sends them late.
+        score = max(self.health.score, self._get_score(member))
+        # Two overloaded peers suggest a common cause, such as one machine, which affects this member too.
+        second_highest_score = heapq.nlargest(2, [0, 0, *peer_scores])[1]
+        if second_highest_score >= OVERLOAD_SCORE:
+            score = max(score, second_highest_score)
+        # A member that very many others call keeps punctual timers while the calls queue up inside gRPC, so its own
+        # score does not show that.
+        was_anyone_slow = bool(peer_scores) or self.health.raised_at > since
+        is_crowded = was_anyone_slow and state.is_cluster_forming
+        if is_crowded:
+            score = HEALTH_SCORE_MAX
+        factors = [compute_multiplier(score)]
+        if is_crowded and member.endpoint in state.seeds:
+            factors.append(CROWDED_SEED_TIMEOUT_FACTOR)
+        # The member has sent something since the probing began, or has just completed a stream.
+        if member.running_at > investigation.probing_since or (watch is not None and watch.is_renewing):
+            factors += [2 * compute_multiplier(score), RUNNING_TIMEOUT_FACTOR]
+        return max(factors)
 
     def list_current(self, times: dict[str, float]) -> list[str]:
         """Return the peers whose votes or requests, which arrived at ``times``, are still valid."""
