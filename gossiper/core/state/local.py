@@ -185,13 +185,15 @@ class LocalEndpoint:
         if host_id not in {None, local_host_id} and not self.was_probed and self._is_rival_running(claim):
             # Two nodes advertise the same address, and peers do not reach this one there. It must not outbid the other.
             return [Warn("double", f"the node with host id {host_id} advertises the same endpoint as this node")]
+        if claim.generation <= max(self.generation, self._pending_generation - GENERATION_STEP):
+            return []  # The current or the pending generation answers the claim.
+        reason = f"peers have recorded generation {claim.generation} for this node"
         if removed_by is not None:
             reason = (
                 f"this node is still running, but an operator removed it via the node with host id {removed_by}. To "
                 "remove it, run `nodetool decommission` on it"
             )
-            return self._supersede_generation(claim.generation, reason)
-        return self._supersede_generation(claim.generation)
+        return self._request_new_generation(claim.generation, reason)
 
     def _is_rival_running(self, claim: EndpointState) -> bool:
         """Return False if the other node at this address has ended. Peers would never probe this one in its place."""
@@ -201,14 +203,6 @@ class LocalEndpoint:
         if parse_status(claim.get(ApplicationState.STATUS)) in STOPPED_STATUSES:
             return False
         return claim.is_admitted or now - self._rival_heartbeat_at < RUNNING_INTERVALS * claim.interval_ms / 1000
-
-    def _supersede_generation(self, seen_generation: int, reason: str = "") -> list[Effect]:
-        """Request a generation higher than ``seen_generation``, the one that peers have recorded for this node."""
-        if seen_generation <= max(self.generation, self._pending_generation - GENERATION_STEP):
-            return []
-        return self._request_new_generation(
-            seen_generation, reason or f"peers have recorded generation {seen_generation} for this node"
-        )
 
     # -- publishing --------------------------------------------------------------------------------------------------
 
@@ -285,20 +279,15 @@ class LocalEndpoint:
         version = self.next_version()
         if not self._pending_requests or version is None:
             return []
-        values: dict[str, str | None] = {}
-        for event in self._pending_requests:
-            values.update(event.values)
-        self._state.publish(values, version)
+        self._state.publish({**event.values for event in self._pending_requests}, version)
         pending_requests, self._pending_requests = self._pending_requests, []
         return [Published(event.ticket, version) for event in pending_requests]
 
     def _collect_counted_values(self) -> dict[str, str | None]:
         """Return all values that count toward the limits, including pending ones. None marks a deleted key."""
         states = self._state.table.local.values
-        existing_values: dict[str, str | None] = {key: None if v.deleted else v.value for key, v in states.items()}
-        for pending_request in self._pending_requests:
-            existing_values.update(pending_request.values)
-        return existing_values
+        published_values = {key: None if value.deleted else value.value for key, value in states.items()}
+        return published_values | {**event.values for event in self._pending_requests}
 
     def _check_not_final(self) -> None:
         if self._state.table.local.is_stopped:
