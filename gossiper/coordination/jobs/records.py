@@ -48,20 +48,20 @@ class Outcome(IntEnum):
 class RunRecord(NamedTuple):
     """The latest attempt of a job. Fields that end in ``_ms`` are Unix times in milliseconds."""
 
-    period_ms: int
+    period_ms: int = 0
     """The start of the period. A job without a schedule starts a new period with each attempt."""
-    attempt: int
-    revision: int
+    attempt: int = 0
+    revision: int = 0
     """The number of times that a leader has rewritten this record, so that the new one is higher."""
-    outcome: int
-    token: int
+    outcome: int = Outcome.SCHEDULED
+    token: int = 0
     """The token of the leader that wrote the record."""
-    next_ms: int
+    next_ms: int = 0
     """The start of the next period, or 0 if the job has no schedule."""
-    started_ms: int
-    owed_ms: int
+    started_ms: int = 0
+    owed_ms: int = 0
     """The time since which a success is owed. After a success, it is the end of that run."""
-    crash_count: int
+    crash_count: int = 0
     """The number of consecutive attempts that were lost soon after their start."""
     ended_ms: int = 0
     """The time at which the outcome was recorded, or 0."""

@@ -74,17 +74,7 @@ FIRST_PERIOD_AGE_MS_MAX: Final = 60_000
 #: The maximum number of skipped periods that are counted at a time.
 SKIPS_COUNTED_MAX: Final = 10_000
 #: The record of a job that has never run. It names no period, so that it outranks no attempt under any schedule.
-_NO_RUN: Final = RunRecord(
-    period_ms=0,
-    attempt=0,
-    revision=0,
-    outcome=Outcome.SCHEDULED,
-    token=0,
-    next_ms=0,
-    started_ms=0,
-    owed_ms=0,
-    crash_count=0,
-)
+_NO_RUN: Final = RunRecord()
 
 
 class _Stage(Enum):
@@ -303,7 +293,6 @@ class Scheduler:
         return RunRecord(
             period_ms=start_ms,
             attempt=1,
-            revision=0,
             outcome=Outcome.RUNNING,
             token=self._leadership.get_token(job.role),
             next_ms=end_ms,
