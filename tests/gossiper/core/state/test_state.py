@@ -14,7 +14,7 @@ from gossiper.core.model.application_states import format_left_status, format_re
 from gossiper.core.model.events import EndpointDead, StateChanged
 from gossiper.core.model.member import Member
 from gossiper.core.model.messages import PROTOCOL_VERSION, EndpointState, Sender, VersionedValue
-from gossiper.core.model.versions import Now, version_of
+from gossiper.core.model.versions import Now, tick_of, version_of
 from gossiper.core.state.cluster import ClusterState
 
 OWNER = "10.0.0.1:7000"
@@ -260,7 +260,7 @@ def test_shutdown_marks_down_immediately_and_is_fenced_by_generation() -> None:
 
 def check_within_tick(member: Member) -> None:
     """Check that no version is ahead of the heartbeat, because peers reject such a state."""
-    assert member.build_state().latest_tick <= member.heartbeat
+    assert tick_of(member.build_state().latest_version) <= member.heartbeat
 
 
 @pytest.mark.parametrize(
