@@ -12,7 +12,6 @@ from gossiper.wire.checks import check_endpoint, check_number, quote, reject
 
 #: The longest accepted silence, about 35,000 years. A float of seconds keeps millisecond precision up to this value.
 _SILENCE_MS_MAX: Final = 2**50
-_LIVENESS_BY_NAME: Final = {liveness.value: liveness for liveness in Liveness}
 
 
 def encode_not_alive(members: Iterable[tuple[str, Liveness]]) -> list[gossip_pb2.MemberLiveness]:
@@ -72,9 +71,9 @@ def _decode_reading(wire: gossip_pb2.PhiReading) -> PhiReading:
 
 
 def _decode_liveness(name: str) -> Liveness:
-    if name not in _LIVENESS_BY_NAME:
-        reject("invalid_field", f"invalid liveness {quote(name)}, expected one of {', '.join(_LIVENESS_BY_NAME)}")
-    return _LIVENESS_BY_NAME[name]
+    if name not in Liveness:
+        reject("invalid_field", f"invalid liveness {quote(name)}, expected one of {', '.join(Liveness)}")
+    return Liveness(name)
 
 
 def _to_milliseconds(seconds: float | None) -> int | None:
