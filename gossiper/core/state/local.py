@@ -168,10 +168,7 @@ class LocalEndpoint:
         needs_new_generation, state.needs_new_generation = state.needs_new_generation, False
         if self.stopped:
             return []
-        effects: list[Effect] = []
-        for claim in claims:
-            if claim.generation >= self.generation:
-                effects += self._handle_claim(claim)
+        effects = [*self._handle_claim(claim) for claim in claims if claim.generation >= self.generation]
         # This happens, for example, after the machine is restored from a snapshot.
         if needs_new_generation and self._pending_generation <= self.generation:
             reason = "peers reject this node's generation or hold state that it never published"
