@@ -120,15 +120,20 @@ class MemberFiles(contextlib.AbstractContextManager["MemberFiles"]):
             return self._identity
 
     def load_for_start(self, host_id: str | None) -> HostIdentity:
-        """Return the identity with the configured ``host_id``, and check now what would only fail at the join.
+        """Return the identity, which adopts the configured ``host_id``, and check now what would only fail at the join.
 
         Raises:
             LocalStateError: :meth:`load` fails, the directory belongs to another host id, or it cannot be written.
         """
-        identity = self.load()
-        if host_id is not None:
-            identity = HostIdentity(identity.generation, str(uuid.UUID(host_id)))
-        self._check_host_id(identity.host_id)
+        with self._mutex:
+            stored = self.load()
+            host_id = str(uuid.UUID(host_id or stored.host_id))
+            if stored.generation is not None and host_id != stored.host_id:
+                raise LocalStateError(
+                    f"{self.directory or 'this node'} belongs to host id {stored.host_id}, but host_id is set to "
+                    f"{host_id}; remove that setting, or use a separate data directory for the new node"
+                )
+            identity = self._identity = HostIdentity(stored.generation, host_id)
         if self.directory is not None:
             try:
                 with tempfile.TemporaryFile(dir=self.directory, buffering=0) as file:
@@ -137,26 +142,15 @@ class MemberFiles(contextlib.AbstractContextManager["MemberFiles"]):
                 raise LocalStateError(f"cannot write to {self.directory}: {error.strerror}") from error
         return identity
 
-    def _check_host_id(self, host_id: str) -> None:
-        stored = self.load()
-        if stored.generation is not None and host_id != stored.host_id:
-            raise LocalStateError(
-                f"{self.directory or 'this node'} belongs to host id {stored.host_id}, but host_id is set to "
-                f"{host_id}; remove that setting, or use a separate data directory for the new node"
-            )
-
-    def store_generation(self, generation: int, host_id: str | None = None) -> None:
-        """Atomically persist a new generation, and at first ``host_id``.
+    def store_generation(self, generation: int) -> None:
+        """Atomically persist a new generation, together with the host id.
 
         Raises:
-            LocalStateError: ``generation`` is out of range or not greater than the stored one, ``host_id`` differs from
-                the stored one, or the file cannot be written.
+            LocalStateError: ``generation`` is out of range or not greater than the stored one, or the file cannot be
+                written.
         """
         with self._mutex:
             last_identity = self.load()
-            host_id = last_identity.host_id if host_id is None else str(uuid.UUID(host_id))
-            identity = HostIdentity(generation, host_id)
-            self._check_host_id(host_id)
             if generation <= (last_identity.generation or 0):
                 raise LocalStateError(
                     f"generation {generation} is not greater than the stored generation {last_identity.generation}"
@@ -165,9 +159,9 @@ class MemberFiles(contextlib.AbstractContextManager["MemberFiles"]):
                 raise LocalStateError(f"generation {generation} is out of range; check the system clock")
             if self.directory is not None:
                 self._ensure_locked(self.directory)
-                text = f"{_IDENTITY_HEADER}\ngeneration {generation}\nhost_id {identity.host_id}\n"
+                text = f"{_IDENTITY_HEADER}\ngeneration {generation}\nhost_id {last_identity.host_id}\n"
                 _write_with_checksum(self.directory / IDENTITY_FILE_NAME, text.encode())
-            self._identity = identity
+            self._identity = HostIdentity(generation, last_identity.host_id)
 
     def load_peers(self) -> tuple[EndpointState, ...]:
         """Return the peer states saved by the previous run, or an empty tuple if the file is missing or corrupt.

@@ -46,7 +46,8 @@ PEERS = tuple(EndpointState(f"10.0.0.{n}:7000", 1_764_000_000, 1000, 5, 0, 0) fo
 def write_member_files(directory: Path, generation: int = 5) -> Path:
     """Write the files of a previous run to ``directory`` and return the path of the identity file."""
     with MemberFiles(directory) as files:
-        files.store_generation(generation, HOST_ID)
+        files.load_for_start(HOST_ID)
+        files.store_generation(generation)
         files.store_peers(SENDER, PEERS)
     return directory / IDENTITY_FILE_NAME
 
@@ -96,10 +97,11 @@ def test_a_generation_only_ever_increases(tmp_path: Path, on_disk: bool) -> None
 
 def test_a_directory_belongs_to_one_host_id(tmp_path: Path) -> None:
     with MemberFiles(tmp_path) as files:
-        files.store_generation(1, HOST_ID.upper())
+        files.load_for_start(HOST_ID.upper())
+        files.store_generation(1)
         assert files.load().host_id == HOST_ID
         with pytest.raises(LocalStateError, match=f"{HOST_ID}.*{OTHER_ID}"):
-            files.store_generation(2, OTHER_ID)
+            files.load_for_start(OTHER_ID)
     assert load_identity(tmp_path) == HostIdentity(1, HOST_ID)
 
 
@@ -166,7 +168,8 @@ def test_a_directory_has_one_owner_at_a_time(tmp_path: Path) -> None:
 
 def test_closed_files_reject_writes(tmp_path: Path) -> None:
     with MemberFiles(tmp_path) as files:
-        files.store_generation(5, HOST_ID)
+        files.load_for_start(HOST_ID)
+        files.store_generation(5)
     assert files.load() == HostIdentity(5, HOST_ID)
     writes: list[Callable[[], None]] = [
         lambda: files.store_generation(6),
