@@ -15,10 +15,10 @@ def names(monkeypatch: pytest.MonkeyPatch) -> dict[str, Callable[[], list[str]]]
     """Replace DNS with a function for each name."""
     records: dict[str, Callable[[], list[str]]] = {}
 
-    async def look_up(name: str, _port: int | None) -> list[str]:
-        return records[name]()
+    async def look_up(name: str, _port: int | None) -> dict[str, tuple[str, ...]]:
+        return dict.fromkeys(records[name](), (name,))
 
-    monkeypatch.setattr("gossiper.seeds._look_up", look_up)
+    monkeypatch.setattr("gossiper.seeds.look_up", look_up)
     return records
 
 
