@@ -42,9 +42,20 @@ class ApplicationServer:
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
         """Register services whose handlers run in the application's event loop."""
-        self._server.add_generic_rpc_handlers(
-            tuple(_RelayedService(handler, self._wrap_method) for handler in handlers)
-        )
+        self._server.add_generic_rpc_handlers(tuple(_RelayedService(handler, self._loop) for handler in handlers))
+
+
+class _RelayedService(grpc.GenericRpcHandler):
+    """A wrapper around a service that relays its calls to the application's event loop."""
+
+    def __init__(self, service: Any, loop: asyncio.AbstractEventLoop) -> None:
+        self._service = service
+        self._loop = loop
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
+        """Return the relaying handler for the requested method, or None if it belongs to another service."""
+        method = self._service.service(handler_call_details)
+        return None if method is None else self._wrap_method(method)
 
     def _wrap_method(self, method: Any) -> Any:
         """Wrap ``method`` so that it runs in the application's event loop while its I/O stays in the server's loop."""
@@ -71,19 +82,6 @@ class ApplicationServer:
         if method.unary_stream is not None:
             return grpc.unary_stream_rpc_method_handler(serve_stream)
         return grpc.stream_stream_rpc_method_handler(serve_stream)
-
-
-class _RelayedService(grpc.GenericRpcHandler):
-    """A wrapper around a service that relays its calls to the application's event loop."""
-
-    def __init__(self, service: Any, wrap_method: Callable[[Any], Any]) -> None:
-        self._service = service
-        self._wrap_method = wrap_method
-
-    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
-        """Return the relaying handler for the requested method, or None if it belongs to another service."""
-        method = self._service.service(handler_call_details)
-        return None if method is None else self._wrap_method(method)
 
 
 class _RelayedContext:
