@@ -23,9 +23,10 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager
 from functools import partial
 from types import FrameType, SimpleNamespace
-from typing import Any, Final, NoReturn, Self
+from typing import Any, Final, NoReturn
 
 from gossiper.core.model.versions import Now
 from gossiper.errors import GossipError
@@ -404,7 +405,7 @@ def get_running_virtual_loop() -> VirtualEventLoop:
     return loop
 
 
-class VirtualRunner:
+class VirtualRunner(AbstractContextManager["VirtualRunner"]):
     """Runs several coroutines in sequence on one virtual-time loop, like :class:`asyncio.Runner`.
 
     Virtual time and background tasks carry over from one call to the next. When the runner is closed, or its ``with``
@@ -426,10 +427,6 @@ class VirtualRunner:
     def __init__(self, **options: Any) -> None:
         self.loop = VirtualEventLoop(**options)
         self._runner = asyncio.Runner(loop_factory=lambda: self.loop)
-
-    def __enter__(self) -> Self:
-        """Return this runner."""
-        return self
 
     def __exit__(self, *_: object) -> None:
         """Close the runner."""
