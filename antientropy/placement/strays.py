@@ -232,8 +232,8 @@ async def finish_nodes(context: RepairContext, able: Collection[str], turn: int,
             reason = f"may still have stray rows, because it {error.detail}"
             for selection in strays:
                 context.add_fault(selection, reason, endpoint=endpoint)
-        context.progress.traffic.requests += response.call_count
-        context.progress.traffic.find_bytes += response.call_bytes
+        context.progress.counters.requests += response.call_count
+        context.progress.counters.find_bytes += response.call_bytes
         context.record(_decode_finish(endpoint, response, is_local=endpoint == local_endpoint))
 
     await run_concurrently(map(finish, sorted(set(able).difference(outcome.failed_peers))))

@@ -108,7 +108,8 @@ class Comparison:
             if result.peers and not result.is_equal:
                 unequal_ranges.append(result)
                 continue
-            self._progress.add_pairs(compared=len(result.peers), equal=len(result.peers))
+            self._progress.counters.pairs_compared += len(result.peers)
+            self._progress.counters.pairs_equal += len(result.peers)
             for endpoint in result.peers:
                 equal_ranges[endpoint].append(result.selection.token_range)
             if result.is_equal:
@@ -282,7 +283,8 @@ class Comparison:
     def _record_result(self, result: ValidatedRange, session: SessionResult) -> None:
         selection, mode = result.selection, self._context.options.mode
         final_step = session.final_step.within(selection.token_range)
-        self._progress.add_pairs(compared=len(session.peers), equal=len(set(session.peers) - result.differences.peers))
+        self._progress.counters.pairs_compared += len(session.peers)
+        self._progress.counters.pairs_equal += len(set(session.peers) - result.differences.peers)
         is_written = final_step.remaining is not None and len(final_step.remaining.tokens)
         if is_written and final_step.complete and not selection.send_only and mode is RepairMode.REPAIR:
             self._progress.report_detail(

@@ -180,7 +180,7 @@ async def _follow_part(
         async with aclosing(stream):
             async for message in stream:
                 update = cast("pb.RepairUpdate", message)
-                progress.traffic.find_bytes += update.ByteSize()
+                progress.counters.find_bytes += update.ByteSize()
                 if update.HasField("statistics"):
                     progress.add_statistics(update.statistics, previous, update.rows_to_move)
                     previous = update.statistics
