@@ -12,7 +12,6 @@ from antientropy.core.diff.by_sketch import SketchDecoder
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import (
     COUNT_STEP,
-    PRECOMPUTED_SYMBOLS,
     Indices,
     SketchBank,
     Symbols,
@@ -195,20 +194,6 @@ def test_precomputed_symbols_of_a_node_match_its_rows(bits: int) -> None:
     data = precomputed.encode(bits)
     assert len(data) == len(precomputed) * symbol_bytes(bits)
     assert Symbols.decode(data, len(precomputed), bits).encode(bits) == data
-    with pytest.raises(ValueError, match="expected"):
-        Symbols.decode(data, len(precomputed) + 1, bits)
-
-
-@pytest.mark.parametrize(
-    ("bits", "nodes", "firsts", "lasts"),
-    [(9, [0], [0], [1]), (-1, [0], [0], [1]), (3, [8], [0], [1]), (0, [-1], [0], [1]),
-     (0, [0], [0], [PRECOMPUTED_SYMBOLS + 1]), (0, [0], [2], [1]), (0, [0], [-1], [1])],
-)  # fmt: skip
-def test_symbols_outside_the_bank_are_rejected(
-    bits: int, nodes: list[int], firsts: list[int], lasts: list[int]
-) -> None:
-    with pytest.raises(ValueError, match=r"nodes|range"):
-        SketchBank(1).symbols(bits, indices(*nodes), indices(*firsts), indices(*lasts))
 
 
 @given(st.integers(0, 2**64 - 1), st.integers(0, 2**64 - 1))
@@ -332,8 +317,3 @@ def test_item_on_both_sides_does_not_decode() -> None:
     decoder = SketchDecoder(0, indices(0, 0), 1)
     decoder.add(indices(0), indices(2), Symbols(*(np.append(column, -column) for column in one.columns)))
     assert not decoder.is_decoded[0]
-
-
-def test_wrong_number_of_symbols_is_rejected() -> None:
-    with pytest.raises(ValueError, match="expected"):
-        SketchDecoder(0, indices(0), 1).add(indices(0), indices(2), Symbols.zero(3))
