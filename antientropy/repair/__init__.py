@@ -1,1 +1,1 @@
-"""The repair service: its coordinator and participant, the calls between them, its scheduler and its history."""
+"""The repair service: its coordinator and participant, the calls between them, and its history."""
