@@ -287,12 +287,11 @@ class BaseReplica(ABC):
             raise
         return reader
 
-    def rebuild(self, epoch: int | None = None, *, tree_depth: int | None = None) -> Future[None]:
+    def rebuild(self, epoch: int | None = None) -> Future[None]:
         """Rebuild the index from all rows in the worker thread. The old index stays in use until the new one is ready.
 
         Args:
             epoch: The new hash epoch, which is persisted in the store. It defaults to the current epoch.
-            tree_depth: The new number of hash tree levels below the root. It defaults to the current setting.
 
         Returns:
             A future that completes when the new index is in use, or fails with :class:`~antientropy.StoreError`.
@@ -304,24 +303,23 @@ class BaseReplica(ABC):
         if epoch is not None and not 0 <= epoch <= hashing.EPOCH_MAX:
             raise ValueError(f"epoch must be between 0 and {hashing.EPOCH_MAX}, got {epoch}")
         self._ensure_open()
-        return self._worker.submit(self._rebuild, epoch, tree_depth)
+        return self._worker.submit(self._rebuild, epoch)
 
     def add_old_sketches(self) -> Future[None]:
         """Start a :meth:`rebuild` that adds the sketches for a coordinator of the last release, unless they exist."""
 
         def add() -> None:
             if self._get_index().old_bank is None:
-                self._rebuild(None, None, with_old_sketches=True)
+                self._rebuild(None, with_old_sketches=True)
 
         return self._worker.submit(add)
 
-    def _rebuild(self, epoch: int | None, tree_depth: int | None, *, with_old_sketches: bool = False) -> None:
+    def _rebuild(self, epoch: int | None, *, with_old_sketches: bool = False) -> None:
         try:
-            self._configured_depth = tree_depth or self._configured_depth
             previous_epoch = self._ensure_open().epoch
             epoch = previous_epoch if epoch is None else epoch
             with self._build_lock:
-                self._build_index(epoch, self._configured_depth, with_old_sketches=with_old_sketches)
+                self._build_index(epoch, with_old_sketches=with_old_sketches)
                 if epoch != previous_epoch:
                     self.metadata_store.write_metadata(EPOCH_KEY, epoch.to_bytes(4, "big"))
         except StoreError as error:
@@ -389,7 +387,7 @@ class BaseReplica(ABC):
         row_count = max(index.tree.root.count, self._expected_count)
         if self._configured_depth is None and not self._is_growing and is_too_shallow(index.depth, row_count):
             self._is_growing = True
-            self._worker.submit(self._rebuild, None, None)
+            self._worker.submit(self._rebuild, None)
 
     def _get_index(self) -> LiveIndex:
         if self._index is None or self._closed:
@@ -407,10 +405,10 @@ class BaseReplica(ABC):
 
     # --- Building the index ---
 
-    def _build_index(self, epoch: int, depth: int | None, *, with_old_sketches: bool = False) -> None:
+    def _build_index(self, epoch: int, *, with_old_sketches: bool = False) -> None:
         """Build a new index from all rows and install it. Writes and the old index remain available meanwhile."""
         row_count, interruptions = max(self.store.row_count, self._expected_count), self.store.interrupted_write_count
-        depth = choose_depth(row_count) if depth is None else depth
+        depth = choose_depth(row_count) if self._configured_depth is None else self._configured_depth
         had_sketches = (old_index := self._index) is not None and old_index.has_sketches
         has_sketches = had_sketches or row_count >= self.sketched_rows_min
         with_old_sketches |= old_index is not None and old_index.old_bank is not None
@@ -483,7 +481,7 @@ class Replica(BaseReplica):
             epoch = int.from_bytes(self.store.read_metadata(EPOCH_KEY) or b"", "big") & hashing.EPOCH_MAX
             self.store.subscribe(self._record_changes)
             try:
-                self._build_index(epoch, self._configured_depth)
+                self._build_index(epoch)
             except BaseException:
                 self._index = None
                 self.store.subscribe(None)

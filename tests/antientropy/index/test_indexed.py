@@ -249,7 +249,8 @@ def test_writes_continue_while_the_index_is_rebuilt(store: Store) -> None:
         writers = [pool.submit(write, worker) for worker in range(4)]
         try:
             for number in range(12):
-                rebuild_future = replica.rebuild(epoch=number, tree_depth=1 + number % 4)
+                replica._configured_depth = 1 + number % 4
+                rebuild_future = replica.rebuild(epoch=number)
                 snapshot = replica.snapshot(
                     TokenSet.of(FULL if number % 2 else TokenRange(TOKEN_MAX // 7, TOKEN_MAX // 2))
                 )

@@ -56,7 +56,8 @@ def test_roots_match_the_oracle(seed: int, tmp_path: Path) -> None:
                 case 1 if ranges:
                     store.drop_range(rng.choice(ranges))
                 case 2:
-                    replica.rebuild(rng.randrange(9), tree_depth=rng.randint(1, 3)).result(30)
+                    epoch, replica._configured_depth = rng.randrange(9), rng.randint(1, 3)
+                    replica.rebuild(epoch).result(30)
                 case _:
                     rows = [Row(key, rng.randrange(step + 9), b"", rng.random() < 0.4) for key in rng.sample(keys, 30)]
                     store.apply(rows, from_repair=True)
