@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from typing import Final
 
 import numpy as np
@@ -12,7 +13,7 @@ from antientropy.core.tokens import (
     TOKEN_MAX,
     TokenRange,
 )
-from antientropy.stores.source import RowSource
+from antientropy.stores.source import RowReader, RowSource
 
 #: The number of rows indexed per reader (about 5 MB). Sorting and reducing large batches is cheaper per row.
 _ROWS_PER_READER: Final = 131_072
@@ -43,48 +44,36 @@ def index_all_rows(
     Raises:
         StoreError: The rows cannot be read. The index is unusable in that case.
     """
-    first_token = 0
+    first_token, log = 0, list[Changes]()
     while first_token <= TOKEN_MAX:
-        changes, rows, next_token = _read_chunk(store, drain_log, first_token)
+        with closing(store.read(lambda: log.extend(drain_log()))) as reader:
+            rows, next_token = _read_chunk(reader, first_token)
+        changes = Changes.concatenate(log)
+        log.clear()
         index.apply_changes(changes.take(changes.tokens < np.uint64(first_token)))
         index.add_rows(rows)
         first_token = next_token
         progress(first_token / (TOKEN_MAX + 1))
 
 
-def _read_chunk(
-    store: RowSource, drain_log: Callable[[], Iterable[Changes]], first_token: int
-) -> tuple[Changes, RowDigests, int]:
-    """Read one batch of digests with a new reader, starting at ``first_token``.
-
-    Returns:
-        The changes logged before the reader opened, the digests, and the token at which to resume.
-    """
-    log: list[Changes] = []
+def _read_chunk(reader: RowReader, first_token: int) -> tuple[RowDigests, int]:
+    """Return one batch of digests from ``first_token`` on, and the token at which to resume."""
     parts: list[RowDigests] = []
     count, first_rows_at, sort_seconds = 0, 0.0, 0.0
-    reader = store.read(lambda: log.extend(drain_log()))
     opened_at = time.monotonic()
-    try:
-        for part in reader.digests([TokenRange(first_token, TOKEN_MAX)]):
-            now = time.monotonic()
-            # Measure from the first chunk, because a store may have to sort all rows before it returns any.
-            if not parts:
-                first_rows_at, sort_seconds = now, now - opened_at
-            parts.append(part)
-            count += len(part)
-            is_reader_exhausted = count >= _ROWS_PER_READER or now >= first_rows_at + _READER_SECONDS_MAX
-            # If the store sorts all rows for every reader, read for at least as long as the sort took.
-            if is_reader_exhausted and (sort_seconds < _READER_SECONDS_MAX or now - first_rows_at >= sort_seconds):
-                # More rows with the last token may follow, so read that token again in full.
-                rows, last_token = RowDigests.concatenate(parts), part.tokens[-1]
-                earlier_rows = rows.take(slice(0, int(np.searchsorted(rows.tokens, last_token))))
-                rows_at_last_token = reader.digests([TokenRange(int(last_token), int(last_token))])
-                return (
-                    Changes.concatenate(log),
-                    RowDigests.concatenate([earlier_rows, *rows_at_last_token]),
-                    int(last_token) + 1,
-                )
-        return Changes.concatenate(log), RowDigests.concatenate(parts), TOKEN_MAX + 1
-    finally:
-        reader.close()
+    for part in reader.digests([TokenRange(first_token, TOKEN_MAX)]):
+        now = time.monotonic()
+        # Measure from the first chunk, because a store may have to sort all rows before it returns any.
+        if not parts:
+            first_rows_at, sort_seconds = now, now - opened_at
+        parts.append(part)
+        count += len(part)
+        is_reader_exhausted = count >= _ROWS_PER_READER or now >= first_rows_at + _READER_SECONDS_MAX
+        # If the store sorts all rows for every reader, read for at least as long as the sort took.
+        if is_reader_exhausted and (sort_seconds < _READER_SECONDS_MAX or now - first_rows_at >= sort_seconds):
+            # More rows with the last token may follow, so read that token again in full.
+            rows, last_token = RowDigests.concatenate(parts), part.tokens[-1]
+            earlier_rows = rows.take(slice(0, int(np.searchsorted(rows.tokens, last_token))))
+            rows_at_last_token = reader.digests([TokenRange(int(last_token), int(last_token))])
+            return RowDigests.concatenate([earlier_rows, *rows_at_last_token]), int(last_token) + 1
+    return RowDigests.concatenate(parts), TOKEN_MAX + 1

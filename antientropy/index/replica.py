@@ -18,7 +18,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor, Future
-from contextlib import AbstractAsyncContextManager, closing
+from contextlib import AbstractAsyncContextManager, ExitStack, closing
 from typing import Any, ClassVar, Final
 
 import numpy as np
@@ -253,17 +253,14 @@ class BaseReplica(ABC):
         self._ensure_ready()
         undo_log = UndoLog(tokens, self.store)
         try:
-            with self._index_lock:
-                self._check_scope(tokens.ranges)
-                reader = self._open_reader(undo_log)
-                try:
+            with ExitStack() as stack:
+                with self._index_lock:
+                    self._check_scope(tokens.ranges)
+                    reader = stack.enter_context(closing(self._open_reader(undo_log)))
                     if not (live_index := self._get_index()).has_sketches:
                         live_index.build_sketches(reader.digests(ALL_TOKENS.ranges))
                     index = (live_index.copy_with_old_sketches if with_old_sketches else live_index.copy_tokens)(tokens)
-                except BaseException:
-                    reader.close()
-                    raise
-            return ReplicaSnapshot(reader, undo_log, index, tokens, purge_watermarks=purge_watermarks)
+                return ReplicaSnapshot(reader, undo_log, index, tokens, purge_watermarks=purge_watermarks)
         except BaseException:
             undo_log.close()
             raise

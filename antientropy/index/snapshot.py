@@ -32,7 +32,7 @@ class ReplicaSnapshot:
     Later writes do not affect a snapshot. It is thread-safe. Close it promptly, because it records those writes.
 
     Args:
-        reader: An open reader of the store. It is closed before the constructor returns.
+        reader: An open reader of the store. Only the constructor uses it, and the caller closes it.
         undo_log: A log that receives all changes since ``reader`` opened. The snapshot takes ownership of it.
         index: A copy of the index that matches ``reader`` and covers at least ``tokens``. The snapshot takes
             ownership of it.
@@ -57,14 +57,11 @@ class ReplicaSnapshot:
         self.purge_watermarks: Final = zero_versions() if purge_watermarks is None else purge_watermarks
         self.index: Final = index
         self._undo_log = undo_log
-        try:
-            edge_rows = RowDigests.concatenate([*reader.digests(index.find_edges(tokens))])
-            index.trim(tokens, edge_rows)
-            for part in reader.tombstones(int(self.purge_watermarks.max())):
-                expired_rows = part.take(find_expired(part, self.purge_watermarks) & tokens.contains_each(part.tokens))
-                index.apply_changes(Changes.from_removed(expired_rows))
-        finally:
-            reader.close()
+        edge_rows = RowDigests.concatenate([*reader.digests(index.find_edges(tokens))])
+        index.trim(tokens, edge_rows)
+        for part in reader.tombstones(int(self.purge_watermarks.max())):
+            expired_rows = part.take(find_expired(part, self.purge_watermarks) & tokens.contains_each(part.tokens))
+            index.apply_changes(Changes.from_removed(expired_rows))
 
     def __enter__(self) -> ReplicaSnapshot:
         return self
