@@ -10,13 +10,12 @@ from contextlib import closing
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core.rows import Row, RowBatch
+from antientropy.core.rows import RowBatch
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tombstones import find_expired
 from antientropy.errors import RowRejectedError
 from antientropy.limits import CHUNK_TOKENS, KEY_BYTES_MAX, ROWS_PER_SLICE
 from antientropy.stores.base import RowStore
-from antientropy.stores.enforcement import check_row
 from antientropy.stores.source import RowSource, iter_batches
 
 
@@ -57,7 +56,11 @@ def drop_oversized(batch: RowBatch, value_bytes_max: int, skipped: SkippedRows) 
     is_valid = np.fromiter(map(len, batch.keys), np.int64) <= KEY_BYTES_MAX
     is_valid &= np.fromiter(map(len, batch.values), np.int64) <= value_bytes_max
     for row in batch.take(~is_valid).to_rows():
-        skipped.add(row.token, row.key, _find_problem(row, value_bytes_max))
+        if len(row.value) > value_bytes_max:
+            problem = f"has {len(row.value):,} bytes, more than value_bytes_max ({value_bytes_max:,})"
+        else:
+            problem = f"cannot be sent: invalid key: expected 1 to {KEY_BYTES_MAX} bytes, got {len(row.key)}"
+        skipped.add(row.token, row.key, problem)
     return batch.take(is_valid)
 
 
@@ -87,14 +90,3 @@ def _apply_or_split(store: RowStore, rows: RowBatch, skipped: SkippedRows) -> in
             return 0
     halves = slice(len(rows) // 2), slice(len(rows) // 2, None)
     return sum(_apply_or_split(store, rows.take(half), skipped) for half in halves)
-
-
-def _find_problem(row: Row, value_bytes_max: int) -> str:
-    """Return the reason why ``row`` cannot be streamed, or an empty string if it can."""
-    if len(row.value) > value_bytes_max:
-        return f"has {len(row.value):,} bytes, more than value_bytes_max ({value_bytes_max:,})"
-    try:
-        check_row(row, value_bytes_max)
-    except RowRejectedError as error:
-        return f"cannot be sent: {error}"
-    return ""
