@@ -48,12 +48,6 @@ def is_mutable(table: object) -> TypeGuard[MutableSystemTable]:
     return bool(kinds) and "__setitem__" in vars(kinds[0]) and hasattr(table, "get")
 
 
-def check_system_table(table: object) -> None:
-    """Raise ``TypeError`` unless ``table`` is None or has the method of a system table."""
-    if table is not None and not callable(getattr(table, "setdefault", None)):
-        raise TypeError(f"system_table must have the method setdefault(key, value), got {type(table).__name__}")
-
-
 def read_entry(table: SystemTable, key: str, default: str) -> str:
     """Return the value of ``key``, which becomes ``default`` if it has none. Raise ``TypeError`` for a faulty table."""
     value: object = table.setdefault(key, default)
