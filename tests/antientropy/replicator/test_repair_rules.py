@@ -54,13 +54,14 @@ class Member:
     """Imitates the gossiper of one member, and holds its status."""
 
     config = SimpleNamespace(interval_seconds=GOSSIP_SECONDS)
+    environment = SimpleNamespace(wall_clock=read_clock)
     has_joined = gossip_active = True
 
     def __init__(self, endpoint: str, *views: EndpointView, interval_seconds: float = HOUR) -> None:
         self.endpoint, self.views = endpoint, {view.endpoint: view for view in (build_view(endpoint), *views)}
         self.member, self.members, self.info = self.views.get, self.views.values, lambda: self
         self._events: list[object] = []
-        self.shared = SharedStatus(cast("AsyncGossiper", self), "kv", interval_seconds, read_clock)
+        self.shared = SharedStatus(cast("AsyncGossiper", self), "kv", interval_seconds)
         self.shared.load()
 
     @property
@@ -103,7 +104,7 @@ class Member:
             yield build_update(outcome)
 
         with suppress(TimeoutError):
-            triggers = RepairTriggers(self.shared.member, "kv", self.shared, repair, RepairPause(None, lambda: 0))
+            triggers = RepairTriggers("kv", self.shared, repair, RepairPause(None, lambda: 0))
             await asyncio.wait_for(triggers.run(), seconds)
         return times
 
