@@ -3,8 +3,7 @@
 import grpc
 import grpc.aio
 
-from peerkit.rpc.channels import open_channel
-from peerkit.rpc.options import CHANNEL_OPTIONS, merge_options
+from peerkit.rpc.options import CHANNEL_OPTIONS, merge_options, prepare_grpc
 from peerkit.rpc.routes import Route
 from peerkit.tls.credentials import load_user_tls
 from peerkit.tls.preflight import Pin
@@ -12,7 +11,10 @@ from peerkit.tls.preflight import Pin
 
 def open_bare_channel(endpoint: str, pin: Pin | None = None, **options: int) -> grpc.aio.Channel:
     """Open a channel to an IP endpoint, without a pre-flight."""
-    return open_channel(Route(endpoint, [endpoint], pin), **options)
+    prepare_grpc()
+    route = Route(endpoint, [endpoint], pin)
+    channel: grpc.aio.Channel = route.open_channel(grpc.aio, merge_options(CHANNEL_OPTIONS, **options))
+    return channel
 
 
 def open_member_channel(endpoint: str) -> grpc.aio.Channel:
