@@ -114,7 +114,7 @@ class Subscription:
             request.destination, request.origin, request.service, request.method, False, self._message_count, data
         )
         self._message_count += 1
-        finish = _make_resolver(self.outcome, b"") if is_last else None
+        finish = partial(_resolve_future, self.outcome, b"") if is_last else None
         self._transmit(crossing, partial(self._receive, data, finish), on_drop=finish)
 
     def abort(self) -> None:
@@ -486,7 +486,7 @@ class MemoryNetwork:
 
     def _send_response(self, request: Crossing, future: asyncio.Future[bytes], data: bytes) -> None:
         response = Crossing(request.destination, request.origin, request.service, request.method, False, 0, data)
-        self._transmit(response, _make_resolver(future, data))
+        self._transmit(response, partial(_resolve_future, future, data))
 
     # -- streams -----------------------------------------------------------------------------------------------------
 
@@ -526,9 +526,8 @@ class MemoryNetwork:
                     index = 0
                     async for data in messages:
                         delivery: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-                        self._transmit(
-                            Crossing(*link, service, method, is_request, index, data), _make_resolver(delivery, data)
-                        )
+                        crossing = Crossing(*link, service, method, is_request, index, data)
+                        self._transmit(crossing, partial(_resolve_future, delivery, data))
                         pipe.put_nowait(await _wait_for_delivery(delivery, target))
                         await pipe.join()  # Wait until the receiver has consumed the message.
                         index += 1
@@ -584,14 +583,9 @@ async def _wait_for_delivery(delivery: asyncio.Future[bytes], target: str) -> by
         raise ConnectionResetError(f"{target}: connection timed out") from None
 
 
-def _make_resolver(future: asyncio.Future[bytes], data: bytes) -> Callable[[], None]:
-    """Return a callback that resolves ``future`` with ``data``, unless it is already done."""
-
-    def deliver() -> None:
-        if not future.done():
-            future.set_result(data)
-
-    return deliver
+def _resolve_future(future: asyncio.Future[bytes], data: bytes) -> None:
+    if not future.done():
+        future.set_result(data)
 
 
 def _fail_future(future: asyncio.Future[bytes], error: BaseException) -> None:
