@@ -4,7 +4,7 @@ Each setting is a key in the TOML file and, with dashes instead of underscores, 
 Durations and sizes are plain numbers, with the unit in the name of the setting.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -175,16 +175,15 @@ class KvStoreConfig:
         if errors := find_type_errors(self):
             raise SettingsError(errors)
         object.__setattr__(self, "data_dir", Path(self.data_dir))
-        if errors := self._find_errors():
+        if errors := list(self._find_errors()):
             raise SettingsError(errors)
 
-    def _find_errors(self) -> list[str]:
-        errors: list[str] = []
+    def _find_errors(self) -> Iterator[str]:
         try:
             self.gossip_config()
         except SettingsError as error:
-            errors += error.problems
-        errors += self._find_listener_errors()
+            yield from error.problems
+        yield from self._find_listener_errors()
         for key, minimum, maximum, zero_hint in (
             ("replication_factor", 1, REPLICATION_FACTOR_MAX, ""),
             ("request_timeout_seconds", 0.001, 3600, ""),
@@ -195,11 +194,10 @@ class KvStoreConfig:
         ):
             value = getattr(self, key)
             if value is not None and not minimum <= value <= maximum and not (zero_hint and value == 0):
-                errors.append(f"{key}: must be {zero_hint}between {minimum:.10g} and {maximum:.0f}, got {value}")
-        return errors + self._find_window_errors()
+                yield f"{key}: must be {zero_hint}between {minimum:.10g} and {maximum:.0f}, got {value}"
+        yield from self._find_window_errors()
 
-    def _find_listener_errors(self) -> list[str]:
-        errors = []
+    def _find_listener_errors(self) -> Iterator[str]:
         keys_by_endpoint: dict[str, str] = {self.listen: "listen"}  # GossipConfig validates listen.
         for key in ("listen_clients", "listen_web"):
             address: str | None = getattr(self, key)
@@ -208,30 +206,25 @@ class KvStoreConfig:
             try:
                 endpoint = canonical_endpoint(address)
             except ValueError as error:
-                errors.append(f"{key}: {error}")
+                yield f"{key}: {error}"
                 continue
             if endpoint in keys_by_endpoint and not endpoint.endswith(":0"):
-                errors.append(
-                    f"{key}: {endpoint} is also used by {keys_by_endpoint[endpoint]}; give each listener its own port"
-                )
+                yield f"{key}: {endpoint} is also used by {keys_by_endpoint[endpoint]}; give each listener its own port"
             keys_by_endpoint.setdefault(endpoint, key)
-        return errors
 
-    def _find_window_errors(self) -> list[str]:
+    def _find_window_errors(self) -> Iterator[str]:
         if self.repair_window is None:
-            return []
+            return
         try:
             Window.parse(self.repair_window)
         except ValueError as error:
-            return [f"repair_window: {error}"]
+            yield f"repair_window: {error}"
+            return
         if 0 < self.repair_period_seconds < _DAY_SECONDS:
-            return [
-                (
-                    f"repair_window: requires repair_period_seconds to be at least {_DAY_SECONDS:g} (got "
-                    f"{self.repair_period_seconds:g}), because repairs do not start outside the window"
-                )
-            ]
-        return []
+            yield (
+                f"repair_window: requires repair_period_seconds to be at least {_DAY_SECONDS:g} (got "
+                f"{self.repair_period_seconds:g}), because repairs do not start outside the window"
+            )
 
     def gossip_config(self) -> GossipConfig:
         """Build the configuration of the node's gossiper.
