@@ -40,9 +40,9 @@ if TYPE_CHECKING:  # A dataclass would load the module behind a lazy name.
     from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetNodeInfoResponse
 
 #: The polling interval of ``--wait-alive``. It adds no noticeable delay, yet is much longer than a poll takes.
-_NO_ROWS_REASON: Final = "keeps no rows of the sharded store"
 WAIT_POLL_SECONDS: Final = 0.2
 WAIT_SECONDS_DEFAULT: Final = 30.0
+_NO_ROWS_REASON: Final = "keeps no rows of the sharded store"
 
 
 @dataclass(frozen=True, slots=True)
