@@ -9,7 +9,7 @@ import pytest
 from dict_database import DictDatabase
 from polling import wait_until
 
-from antientropy import ApplicationRowStore, Row, RowRejectedError, StoreError
+from antientropy import ApplicationRowStore, Row, RowRejectedError, StoreError, TokenRange
 from antientropy.core.fields import decode_field, encode_field
 from antientropy.core.rows import RowBatch
 from antientropy.stores import application
@@ -182,6 +182,32 @@ def test_ordinary_write_reads_only_its_own_keys(store, database):
     database.get = Mock(wraps=database.get)
     store.write(to_rows({"Zoë ": "new"}))
     assert [call.args for call in database.get.call_args_list] == [(["Zoë "],)] * 2
+
+
+def test_longer_key_also_reads_only_the_stored_keys_to_which_it_could_be_cut(store, database):
+    store.write(to_rows({"wxyz": "teaches the store that four characters are kept", "ab": "kept"}))
+    database.get = Mock(wraps=database.get)
+    store.write(to_rows({"abcdef": "new"}))
+    assert {key for call in database.get.call_args_list for key in call.args[0]} == {"abcdef", "abcd"}
+
+
+def test_key_with_few_characters_that_a_column_of_bytes_cuts_overwrites_no_row(store, database):
+    convert(database, lambda key, *rest: (key.encode()[:6].decode(), *rest))
+    store.write(to_rows({"abcdef": "good"}))
+    with pytest.raises(RowRejectedError):
+        store.write(to_rows({"адам": "bad"}))
+    assert_has(store, database, KEPT | {"abcdef": "good"})
+
+
+@pytest.mark.parametrize("is_ignored", [True, False])
+def test_store_that_is_not_sharded_warns_once_if_its_column_ignores_case(store, database, is_ignored, caplog):
+    if is_ignored:
+        database.get = lambda keys: [row for row in database.scan() if row[0].lower() in map(str.lower, keys)]
+    for key in ("EVE", "BOB"):
+        store.write(to_rows({key: "good"}))
+    warnings = [each.message for each in caplog.records if each.name.startswith("antientropy")]
+    assert ["'EVE'" in each for each in warnings] == [True] * is_ignored
+    assert_has(store, database, KEPT | {"EVE": "good", "BOB": "good"})
 
 
 # --- blame ---
@@ -357,6 +383,39 @@ def test_call_that_does_not_return_is_an_outage(store, database, name, monkeypat
         released.set()
         thread.join()
     assert (store.is_hanging, store.outage) == (False, "")
+
+
+def test_rejection_quotes_the_database(store, database):
+    refuse(database, lambda row: row[2] == "bad")
+    with pytest.raises(RowRejectedError, match="connection"):
+        store.write(to_rows({"new": "bad"}))
+
+
+def test_probe_passes_after_the_last_saved_row_is_dropped(store, database):
+    store.drop_range(TokenRange.full())
+    store.probe()
+    assert_has(store, database, {})
+
+
+def test_probe_hides_no_later_change_of_its_row(store, database):
+    store.probe()
+    for key in KEPT:
+        database.edit(key)
+        with pytest.raises(StoreError, match="another program"):
+            store.get(encode_field(key))
+
+
+def test_probes_during_an_outage_try_two_rows_each_and_vary_them(store, database):
+    store.write(to_rows(dict.fromkeys(range(200), "good")))
+    database.save, tried = Mock(side_effect=fail), set()
+    assert_is_outage(store)
+    for _ in range(30):
+        database.save.reset_mock()
+        with pytest.raises(StoreError):
+            store.probe()
+        assert database.save.call_count <= 2
+        tried.update(call.args[0][0] for call in database.save.call_args_list)
+    assert len(tried) > 2
 
 
 # --- results of plain functions ---
