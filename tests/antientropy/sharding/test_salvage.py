@@ -63,7 +63,8 @@ async def test_stale_node_is_refilled_as_advised_and_never_by_force(nodes: Machi
     await nodes.stop(3)
     restore()
     await nodes.start(3)
-    await nodes.wait_until(lambda: "store moved aside" in nodes[3].status().blocker)
+    await nodes.wait_until(lambda: "empty store" in nodes[3].status().blocker)
+    assert nodes[3].status().blocker.startswith(f"{nodes[3].gossiper.endpoint} is stale")
     async for _ in nodes[1].engine.repair(nodes[1].keyspace, RepairOptions(force=True)):
         pass
     await nodes.stop(3)
