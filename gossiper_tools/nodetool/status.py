@@ -247,20 +247,23 @@ def _wait_alive(
 ) -> tuple[StatusView | None, str]:
     """Poll until ``alive_count`` nodes are alive. Return the last view and an error message (empty on success)."""
     deadline = time.monotonic() + wait_seconds
-    view, error_message = None, ""
+    view, error_message, expires_at = None, "", 0.0
     while True:
         # Limit each call to the remaining time in case the node hangs, but give the last call a chance to succeed.
-        remaining_seconds = max(WAIT_POLL_SECONDS, round(deadline - time.monotonic(), 1))
+        started_at = time.monotonic()
+        remaining_seconds = max(WAIT_POLL_SECONDS, round(deadline - started_at, 1))
         try:
             view = _fetch_status(
                 replace(options, timeout_seconds=min(options.timeout_seconds, remaining_seconds)), keyspace
             )
+            # The last calls get less time than the node needs, so their timeouts must not replace a recent answer.
+            expires_at = time.monotonic() + 2 * (time.monotonic() - started_at + 2 * WAIT_POLL_SECONDS)
             if not view.info.gossip_active:
                 error_message = "gossip is off on the queried node, so it cannot determine which nodes are alive"
             elif not (error_message := _describe_shortfall(view.members, alive_count)):
                 return view, ""
         except UnreachableError as error:
-            if time.monotonic() < deadline or not error_message:  # The last call may only have had too little time.
+            if time.monotonic() >= expires_at:
                 view, error_message = None, error.message.rstrip(".")
         if time.monotonic() >= deadline:
             return view, error_message

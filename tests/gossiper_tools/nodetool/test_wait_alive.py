@@ -1,5 +1,6 @@
 """Tests what `status --wait-alive` reports when its time runs out."""
 
+import math
 from types import SimpleNamespace
 
 from gossiper_tools.nodetool import status
@@ -12,21 +13,33 @@ def make_member(endpoint, **changes):
     return SimpleNamespace(endpoint=endpoint, **fields | changes)
 
 
-def test_call_that_the_deadline_cuts_short_does_not_replace_the_last_answer(monkeypatch):
-    members = [make_member("127.0.0.1:1", serving=False, health_reason="full disk")]
-    views = [SimpleNamespace(info=SimpleNamespace(gossip_active=True), members=members)]
-
-    def fetch_once(*_):
-        if not views:
-            clock.now = 30
-            raise UnreachableError("no response within 0.2 s")
-        return views.pop()
-
-    monkeypatch.setattr(status, "_fetch_status", fetch_once)
+def wait_for_slow_node(monkeypatch, reply_seconds, hangs_at=math.inf):
     clock = SimpleNamespace(now=0)
-    monkeypatch.setattr(status, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=lambda _: None))
-    view, message = status._wait_alive(Options(), "", 1, 30)
-    assert (view.members, "full disk" in message) == (members, True)
+    members = [make_member("127.0.0.1:1", serving=False, health_reason="full disk")]
+
+    def sleep(seconds):
+        clock.now += seconds
+
+    def fetch(options, _keyspace):
+        if clock.now >= hangs_at or reply_seconds > options.timeout_seconds:
+            sleep(options.timeout_seconds)
+            raise UnreachableError("no response")
+        sleep(reply_seconds)
+        return SimpleNamespace(info=SimpleNamespace(gossip_active=True), members=members)
+
+    monkeypatch.setattr(status, "_fetch_status", fetch)
+    monkeypatch.setattr(status, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=sleep))
+    return status._wait_alive(Options(), "", 1, 10)
+
+
+def test_call_that_the_deadline_cuts_short_does_not_replace_the_last_answer(monkeypatch):
+    for milliseconds in range(1, 4000, 7):
+        view, message = wait_for_slow_node(monkeypatch, milliseconds / 1000)
+        assert (view is not None, "full disk" in message) == (True, True), milliseconds
+
+
+def test_node_that_has_stopped_answering_is_not_shown_with_its_last_answer(monkeypatch):
+    assert wait_for_slow_node(monkeypatch, 0.01, hangs_at=6) == (None, "no response")
 
 
 def test_members_without_rows_are_not_blamed_while_another_does_not_serve():
