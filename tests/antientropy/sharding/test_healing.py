@@ -2,6 +2,7 @@
 
 import asyncio
 from copy import deepcopy
+from unittest.mock import Mock
 
 import pytest
 from dict_database import DictDatabase
@@ -352,6 +353,30 @@ def test_lone_member_restores_a_tombstone_and_refuses_to_start_with_another_chan
         shop.database.edit("cart2")
         with pytest.raises(StoreError, match="accept_changes"):
             await cluster.restart(shop.member)
+
+
+def test_table_of_which_only_half_is_foreign_is_cleaned():
+    @in_cluster
+    async def _(cluster):
+        (shop,) = await start(cluster, [Shop(replication_factor=1)])
+        await shop.carts.put("cart", "old")
+        shop.database.save([("intruder", 1, "inserted")])
+        shop.database.edit("cart")  # The next write notices this, and causes a scan.
+        await shop.carts.put("cart", "new")
+        await wait_whole(cluster, [shop], {"cart": "new"})
+
+
+def test_attempts_to_restore_a_lost_row_have_pauses():
+    @in_cluster
+    async def _(cluster):
+        (shop,) = await start_filled(cluster, 1, replication_factor=1)
+        shop.database.edit("cart1")
+        with pytest.raises(ShardedStoreError):
+            await shop.carts.get("cart1")
+        await asyncio.sleep(2)
+        shop.database.get = Mock(wraps=shop.database.get)
+        await asyncio.sleep(20)
+        assert 1 <= shop.database.get.call_count <= 5
 
 
 def test_each_name_accepts_one_migration():
