@@ -5,12 +5,13 @@ from collections.abc import Awaitable, Callable
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any, NamedTuple
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from antientropy import RepairError, RepairOptions, RepairState, RepairUpdate
 from antientropy.placement import departure
-from antientropy.placement.departure import Departure
+from antientropy.placement.departure import Departure, FixedDeparture
 from antientropy.repair.models import RepairStatistics
 from gossiper.testing import run
 
@@ -173,3 +174,20 @@ def test_handoff_starts_within_a_second_after_the_placement_has_followed() -> No
         follower = asyncio.get_running_loop().call_later(0.01, service.owned.clear)
         assert await leaver.hand_off() == ""
         assert 0 <= service.repairs[0].started_at - follower.when() < 1
+
+
+@pytest.mark.parametrize("state", [COMPLETED, PARTIAL])
+async def test_fixed_replica_stops_serving_repairs_with_its_running_peers_and_leaves_in_any_case(
+    state: RepairState, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(departure, "GossipNodes", lambda _: Mock(is_down="down".__eq__))
+    member, engine = Mock(), Mock(keyspaces=["a"])
+    member.environment.drain_steps = []
+    engine.node.membership = Mock(local_endpoint="local", ranges=lambda _: [Mock(replicas=("local", "up", "down"))])
+    engine.run = AsyncMock(return_value=RepairUpdate("id", f"it is {state.value}", state, 1, RepairStatistics()))
+    assert await FixedDeparture(engine, member).hand_off() == ""
+    member.environment.set_obstacle.assert_called_once_with("leaving")
+    engine.run.assert_awaited_once_with("a", RepairOptions(peers=("up",)))
+    expected = [True] * (state is PARTIAL)
+    assert ["partial" in await step() for step in member.environment.drain_steps] == expected
+    assert ["partial" in message for message in caplog.messages] == expected
