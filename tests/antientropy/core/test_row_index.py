@@ -63,3 +63,9 @@ def test_ranges_and_tombstones_can_be_read_from_any_row(monkeypatch: pytest.Monk
     for count, row in enumerate(rows, 1):
         assert [*map(get_key, index.iter_range(TokenRange(row.token, row.token)))] == [row.key]
         assert [*map(get_key, index.iter_tombstones((row.version, row.token)))] == [each.key for each in rows[count:]]
+
+
+def test_index_of_records_counts_their_tombstones_and_sizes() -> None:
+    rows = [Row(b"a", 1, b"live"), Row(b"b", 2, b"", deleted=True)]
+    index = RowIndex.from_records([*build_records(RowBatch.from_rows(rows))])
+    assert (index.row_count, index.tombstone_count, index.stored_bytes) == (2, 1, 6)

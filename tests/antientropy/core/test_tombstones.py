@@ -154,3 +154,8 @@ def test_confirmation_lets_no_stale_replica_purge() -> None:
 def test_resetting_a_partition_confirms_no_other() -> None:
     watermarks = Watermarks(is_confirmed=np.arange(PARTITIONS) < 2).with_empty(np.arange(PARTITIONS) == 0)
     assert np.flatnonzero(watermarks.is_confirmed).tolist() == [1]
+
+
+def test_pardon_confirms_no_watermark() -> None:
+    before = Watermarks(*map(tombstones.uniform_versions, (10, 10, 0)), is_confirmed=~ALL)
+    assert not before.with_pardon(tombstones.uniform_versions(5), ALL).is_confirmed.any()

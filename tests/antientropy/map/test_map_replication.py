@@ -280,12 +280,13 @@ POOL_WORKER = vars(multiprocessing.pool)["worker"]
         (True, print, True, True),
         (True, print, False, False),
         (False, None, True, False),
+        (True, None, True, True),
     ],
 )
 def test_write_waits_for_all_holders_only_in_a_child_that_will_be_killed(
     monkeypatch: pytest.MonkeyPatch, target: object, *, is_daemon: bool, is_on_standby: bool, should_wait: bool
 ) -> None:
-    process = SimpleNamespace(daemon=is_daemon, _target=target, name="child")
+    process = SimpleNamespace(daemon=is_daemon, name="child", **({"_target": target} if target else {}))
     monkeypatch.setattr(multiprocessing, "current_process", lambda: process)
 
     async def scenario() -> None:

@@ -21,6 +21,7 @@ from antientropy import (
 from antientropy.limits import VALUE_BYTES_CEILING
 from antientropy.replicator.replicas import Stores
 from antientropy.scanned import key_type
+from antientropy.stores.system_table import is_mutable
 from gossiper import AsyncGossiper, Gossiper
 from gossiper.testing import MemoryCluster
 
@@ -285,3 +286,15 @@ def test_large_value_moves_if_the_limit_is_raised(limit: dict[str, Any], is_move
     assert tables == ([[], [row]] if is_moved else [[row], []])
     with pytest.raises(ValueError, match="value_bytes_max"):
         ApplicationStore(list, print, value_bytes_max=VALUE_BYTES_CEILING + 1)
+
+
+def test_table_is_overwritten_only_if_its_methods_reach_the_entries_of_setdefault() -> None:
+    class OnlySetdefault(dict[str, str]):
+        def setdefault(self, _key: str, value: str = "", /) -> str:
+            return value
+
+    class WithoutGet:
+        def __setitem__(self, key: str, value: str) -> None: ...
+
+    tables: list[object] = [{}, UserDict(), OnlySetdefault(), WithoutGet(), object()]
+    assert [*map(is_mutable, tables)] == [True, True, False, False, False]

@@ -224,3 +224,11 @@ def test_empty_source_is_checked_against_all_others_and_after_a_failure_against_
     assert decide(situation, NOW) in {B, C}
     attempts += [done(B)._replace(is_empty=True), failed(C)]
     assert decide(situation, NOW) == Filled()
+
+
+def test_sum_of_two_reports_keeps_what_either_has_found() -> None:
+    names = ("compared", "oversized", "unreadable")
+    first, second, both = (dict[str, Any].fromkeys(names, set(peers)) for peers in ("a", "b", "ab"))
+    flags: dict[str, Any] = {"is_scanned": True, "has_peer_rows": True, "merges": MergeCounts(rejected=1)}
+    scanned, other = CopyReport(**first, **flags), CopyReport(**second)
+    assert scanned + other == other + scanned == CopyReport(**both, **flags)

@@ -106,3 +106,8 @@ def test_views_have_the_same_digest_only_if_they_have_the_same_quorums() -> None
     views = [build_view(3, "abc"), build_view(3, "ab", "c"), build_view(3, "ab"), build_view(3, "abc", read_factor=5)]
     assert len({view.digest for view in views}) == len(views)
     assert build_view(3, "cba").digest == views[0].digest
+
+
+def test_members_that_can_serve_only_reads_are_not_available() -> None:
+    view = build_view(3, "abc", "x")
+    assert (view.is_read_quorum("ab"), view.is_available("ab"), view.is_available("abx")) == (True, False, True)
