@@ -137,7 +137,11 @@ def _trace_lines(path: Path) -> Iterator[set[int]]:
 def _walk_functions(code: CodeType) -> Iterator[CodeType]:
     """Yield the code of the top-level functions and of the methods in a compiled module."""
     for constant in code.co_consts:
-        if isinstance(constant, CodeType) and not constant.co_name.startswith("<"):
+        if not isinstance(constant, CodeType):
+            continue
+        if constant.co_name.startswith("<generic parameters"):  # This scope holds the code of ``def f[T]``.
+            yield from _walk_functions(constant)
+        elif not constant.co_name.startswith("<"):
             yield from [constant] if constant.co_flags & inspect.CO_OPTIMIZED else _walk_functions(constant)
 
 

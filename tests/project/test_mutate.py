@@ -4,6 +4,7 @@ import pytest
 
 from scripts.mutate import ROOT, TARGETS, list_test_files
 from scripts.mutation.mutants import generate_mutants, sample_mutants
+from scripts.mutation.runner import _walk_functions
 
 pytestmark = pytest.mark.slow
 
@@ -47,3 +48,10 @@ def test_the_seed_determines_the_sample() -> None:
     first, again, other = (sample_mutants(generate_mutants(SOURCE), SOURCE, seed, 5) for seed in (1, 1, 2))
     assert len(first) == 5
     assert first == again != other
+
+
+def test_code_of_generic_functions_and_classes_is_replaced() -> None:
+    """A mutant of a function that the runner does not find is never applied, and counts as a survivor."""
+    source = "def first[T](): ...\nclass Plain:\n    def second[T](self): ...\nclass Box[T]:\n    def third(self): ..."
+    names = {code.co_name for code in _walk_functions(compile(source, "<source>", "exec"))}
+    assert names >= {"first", "second", "third"}
