@@ -111,3 +111,7 @@ def test_views_have_the_same_digest_only_if_they_have_the_same_quorums() -> None
 def test_members_that_can_serve_only_reads_are_not_available() -> None:
     view = build_view(3, "abc", "x")
     assert (view.is_read_quorum("ab"), view.is_available("ab"), view.is_available("abx")) == (True, False, True)
+
+
+def test_digest_of_a_view_is_that_of_the_last_release() -> None:
+    assert View.build(3, 3, {"a": 1, "b": 2}, ["a"], cluster=(5, 0, True)).digest == 16206350799724451435

@@ -266,6 +266,11 @@ def test_release_does_not_rely_on_a_member_that_was_leaving_during_the_repair() 
     assert not can_release(before, roster(me, a, b), 0, {"me", "a", "b"}, [a, b])
 
 
+def test_release_does_not_rely_on_an_owner_that_has_enrolled_since_the_repair_started() -> None:
+    me, a, b = member("me", DRAINING, is_leaving=True), member("a", COMPLETE), member("b", COMPLETE)
+    assert not can_release(roster(me, a, member("b")), roster(me, a, b), 0, {"me", "a"}, [a, b])
+
+
 def test_peer_cannot_change_the_local_entry() -> None:
     me = member("me", COMPLETE, sequence=5)
     assert merge_peer_roster(roster(me), "me", roster(member("me"), member("a"))) == (
