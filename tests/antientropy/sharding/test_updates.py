@@ -14,6 +14,7 @@ from antientropy import AsyncShardedStore, MemoryRowStore, RepairConfig, Sharded
 from antientropy.core.fields import encode_field
 from antientropy.core.rows import Row
 from antientropy.sharding.core.ballots import find_promise_key
+from antientropy.sharding.errors import Reason, RequestError
 from antientropy.sharding.ring import UPDATES_KEY
 from gossiper import Gossiper
 from gossiper.testing import Fault, FaultKind
@@ -400,3 +401,16 @@ def test_turn_does_not_wait_behind_a_hanging_read_of_a_table(slow, monkeypatch):
         for number in range(12):
             assert await coordinator.ask_for_turn(b"key%d" % number, 1, keepers := set())
             assert len(keepers) == 1
+
+
+def test_write_that_a_stop_has_cut_in_half_does_not_claim_that_nothing_was_written():
+    async def stop(_changes):
+        raise RequestError("this node is stopping", Reason.STOPPING)
+
+    @in_cluster
+    async def _(cluster):
+        (shop,) = await start(cluster, 1, replication_factor=1)
+        shop.node.updater._coordinator.write = stop
+        assert await attempt(shop.carts.write({"plain": 5})) == "stopping"
+        assert await attempt(shop.carts.write({"plain": 5, "warm": 5})) == "replica_failure"
+        assert await shop.carts.get_many(["plain", "warm"]) == {"warm": 5}
