@@ -91,12 +91,13 @@ def test_only_a_member_that_is_down_without_the_command_is_unreached() -> None:
             await cluster.start_node(ENDPOINTS[name], metadata=PAUSED if name == "d" else INITIAL_PAUSE)
             for name in "bcde"
         ]
+        killed = informed, unreached, await cluster.start_node("127.0.0.99:7000")  # The last has no repair service.
         await cluster.converged()
         await left.leave()
         for peer in stopped, left:
             await cluster.stop(peer)
-        for peer in informed, unreached:
+        for peer in killed:
             await cluster.kill(peer)
-        await cluster.wait_until(lambda: not any(map(member.is_alive, (informed.endpoint, unreached.endpoint))), 120)
+        await cluster.wait_until(lambda: not any(member.is_alive(peer.endpoint) for peer in killed), 120)
         async with (pause := create()).follow(member):
             assert pause.describe().unreached_members == [unreached.endpoint]
