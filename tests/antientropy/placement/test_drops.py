@@ -21,6 +21,8 @@ from antientropy import (
     token_of,
 )
 from antientropy.core.tokens import PARTITION_RANGES
+from antientropy.placement.drops import _Drops
+from antientropy.repair.rpc.codec import hash_replicas
 from antientropy.repair.rpc.memory import MemoryConnection
 from antientropy.repair.rpc.transport import CallError
 from antientropy.v1 import repair_pb2 as pb
@@ -245,6 +247,17 @@ def test_rows_stay_if_their_partition_gets_another_owner_during_the_drops() -> N
         a.hooks["drop"] = lambda _: setattr(a, "ring", "b")
         result = await a.repair()
         assert (result.state, result.handed_off, len(a.dropped)) == (RepairState.PARTIAL, PARTITIONS[:1], 1)
+
+
+def test_owner_refuses_to_drop_its_rows_even_if_the_coordinator_calls_their_range_settled() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, _ = await start_handoff(cluster)
+        a.ring, a.copies = "ab", 2
+        await a.repair()
+        drops = _Drops(a.service._engine.node, pb.FinishRequest(keyspace="kv"))
+        await drops.run({PARTITION_RANGES[PARTITIONS[0]]: hash_replicas(a.owners(PARTITIONS[0]))})
+        assert "owners have changed" in drops.response.faults[PARTITIONS[0]]
 
 
 def test_reports_keep_a_slow_drop_within_a_short_timeout() -> None:

@@ -4,6 +4,7 @@ import asyncio
 from collections import UserDict
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 from replicated_dicts import HOUR, Store, count_scans, fail, in_cluster, number_rows
@@ -145,6 +146,23 @@ def test_restarts_add_no_entry_no_name_and_no_scan() -> None:
         await asyncio.sleep(100)
         assert (sorted(copy.table), list_names(cluster), count_scans([original, copy])) == before
         assert (copy.table.write_count - write_count, original.table.write_count) == (6, 0)
+
+
+def test_delivery_ends_as_soon_as_a_store_that_has_the_row_turns_out_to_be_a_copy() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        for database in (local := Database("first")), (copy := Database("second")):
+            await database.start(cluster)
+        await cluster.converged()
+        sender: Any = local.replicator._sender
+        with mock.patch.object(sender._stores, "get_database", return_value=sender._local_database):
+            sender._refresh()
+            delivery = asyncio.create_task(local.deliver())
+            await asyncio.sleep(1)
+            assert (list(copy.rows), delivery.done()) == (["order"], False)
+        sender._refresh()
+        await asyncio.sleep(0.01)
+        assert delivery.result() is None
 
 
 def test_table_with_only_setdefault_is_known_by_its_name() -> None:

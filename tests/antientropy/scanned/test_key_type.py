@@ -51,6 +51,17 @@ def test_failed_scan_reports_the_same_named_type_as_its_error() -> None:
     assert "bytes" in str(raised.value)
 
 
+def test_call_on_the_class_counts_only_for_the_stores_that_exist_by_then() -> None:
+    count_class_call(b"i1")
+    earlier = bind({})
+    count_class_call(b"i1")
+    bind({}).check_scanned_keys(b"s")
+    with pytest.raises(ScanError, match="only int"):
+        earlier.check_scanned_keys(b"s")
+    earlier.check_scanned_keys(b"i")
+    assert earlier.name == "int"
+
+
 def test_table_that_fails_is_logged_and_neither_fails_the_caller_nor_delays_an_exit(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
