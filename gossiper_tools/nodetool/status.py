@@ -39,6 +39,8 @@ if TYPE_CHECKING:  # A dataclass would load the module behind a lazy name.
     from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
     from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetNodeInfoResponse
 
+#: A gossip key of every member that uses a sharded store, with or without rows.
+_STORE_USER_KEY: Final = "kvstore.joining"
 #: The polling interval of ``--wait-alive``. It adds no noticeable delay, yet is much longer than a poll takes.
 WAIT_POLL_SECONDS: Final = 0.2
 WAIT_SECONDS_DEFAULT: Final = 30.0
@@ -229,14 +231,15 @@ def _explain_uncounted(member: Member, *, is_sharded: bool) -> str:
 
 def _describe_shortfall(members: Sequence[Member], required_count: int) -> str:
     """Return an empty string if ``required_count`` members count, and otherwise name the others with their reasons."""
-    is_sharded = any(member.is_sharded for member in members)
+    is_sharded = any(member.is_sharded or _STORE_USER_KEY in member.values for member in members)
     endpoints: dict[str, list[str]] = {}
     for member in members:
         endpoints.setdefault(_explain_uncounted(member, is_sharded=is_sharded), []).append(member.endpoint)
     if (count := len(endpoints.pop("", ()))) >= required_count:
         return ""
     if (without_rows := endpoints.pop(_NO_ROWS_REASON, [])) and not endpoints:  # Others are the likelier cause.
-        endpoints[f"{_NO_ROWS_REASON}, so lower --wait-alive"] = without_rows
+        advice = "start the missing members and check their seeds, or lower --wait-alive"
+        endpoints[f"{_NO_ROWS_REASON}; {advice}"] = without_rows
     others = ", ".join(f"{format_endpoints(names)} ({reason})" for reason, names in endpoints.items())
     cause = f"not counted: {others}" if others else "the queried node knows no other members, so check their seeds"
     return f"{count} of {required_count} nodes are {'serving' if is_sharded else 'alive'}; {cause}"

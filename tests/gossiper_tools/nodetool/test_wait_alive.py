@@ -10,7 +10,7 @@ from gossiper_tools.nodetool.options import Options
 
 def make_member(endpoint, **changes):
     fields = {"alive": True, "is_sharded": True, "serving": True, "state": ("N", "normal"), "ring_member": None}
-    return SimpleNamespace(endpoint=endpoint, **fields | changes)
+    return SimpleNamespace(endpoint=endpoint, values={}, **fields | changes)
 
 
 def wait_for_slow_node(monkeypatch, reply_seconds, hangs_at=math.inf):
@@ -46,4 +46,5 @@ def test_members_without_rows_are_not_blamed_while_another_does_not_serve():
     worker = make_member("127.0.0.1:1", is_sharded=False)
     broken = make_member("127.0.0.1:2", serving=False, health_reason="full disk")
     assert "lower" not in status._describe_shortfall([worker, broken], 1)
-    assert "lower" in status._describe_shortfall([worker, make_member("127.0.0.1:2")], 2)
+    message = status._describe_shortfall([worker, make_member("127.0.0.1:2")], 2)
+    assert ("lower" in message, "seeds" in message) == (True, True)
