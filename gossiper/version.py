@@ -1,3 +1,3 @@
 """The version of this library, which is also used as the package version at build time."""
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
