@@ -191,3 +191,19 @@ async def test_fixed_replica_stops_serving_repairs_with_its_running_peers_and_le
     expected = [True] * (state is PARTIAL)
     assert ["partial" in await step() for step in member.environment.drain_steps] == expected
     assert ["partial" in message for message in caplog.messages] == expected
+
+
+@pytest.mark.parametrize(("down", "attempts"), [((), [("gone", "up"), ("up",)]), (("gone", "up"), [])])
+async def test_fixed_replica_repeats_its_repair_without_an_absent_peer_and_warns_if_none_runs(
+    down: tuple[str, ...],
+    attempts: list[tuple[str, ...]],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(departure, "GossipNodes", lambda _: Mock(is_down=down.__contains__, is_up="up".__eq__))
+    engine = Mock(keyspaces=["kv"])
+    engine.node.membership = Mock(local_endpoint="local", ranges=lambda _: [Mock(replicas=("local", "up", "gone"))])
+    engine.run = AsyncMock(side_effect=[Mock(state=PARTIAL, skipped={"gone": "", "up": ""}), Mock(state=COMPLETED)])
+    assert await FixedDeparture(engine, Mock()).hand_off() == ""
+    assert [call.args[1].peers for call in engine.run.await_args_list] == attempts
+    assert ["no other replica of keyspace kv" in message for message in caplog.messages] == [True] * (not attempts)
