@@ -105,7 +105,7 @@ def test_failed_repair_is_repeated_after_a_pause_and_the_reason_names_each_keysp
     async def _(service: Service, leaver: Departure) -> None:
         service.get_state = lambda _: PARTIAL
         reason = await leaver.hand_off()
-        assert all(word in reason for word in ("first", "second", "partial"))
+        assert all(word in reason for word in ("first", "second", "partial); the rows"))
         pauses = [departure._RETRY_SECONDS] * (departure._ATTEMPTS_MAX - 1)
         assert (service.list_pauses("copy"), set(service.list_steps())) == ([*pauses, 0, *pauses], {"copy"})
         assert not service.node.membership.keeps_stray_rows
@@ -193,7 +193,9 @@ async def test_fixed_replica_stops_serving_repairs_with_its_running_peers_and_le
     assert ["partial" in message for message in caplog.messages] == expected
 
 
-@pytest.mark.parametrize(("down", "attempts"), [((), [("gone", "up"), ("up",)]), (("gone", "up"), [])])
+@pytest.mark.parametrize(
+    ("down", "attempts"), [((), [("gone", "new", "up"), ("new", "up")]), (("gone", "new", "up"), [])]
+)
 async def test_fixed_replica_repeats_its_repair_without_an_absent_peer_and_warns_if_none_runs(
     down: tuple[str, ...],
     attempts: list[tuple[str, ...]],
@@ -202,8 +204,16 @@ async def test_fixed_replica_repeats_its_repair_without_an_absent_peer_and_warns
 ) -> None:
     monkeypatch.setattr(departure, "GossipNodes", lambda _: Mock(is_down=down.__contains__, is_up="up".__eq__))
     engine = Mock(keyspaces=["kv"])
-    engine.node.membership = Mock(local_endpoint="local", ranges=lambda _: [Mock(replicas=("local", "up", "gone"))])
+    ranges = {"kv": [Mock(replicas=("local", "up", "gone", "new"))]}
+    engine.node.membership = Mock(local_endpoint="local", ranges=ranges.get)
     engine.run = AsyncMock(side_effect=[Mock(state=PARTIAL, skipped={"gone": "", "up": ""}), Mock(state=COMPLETED)])
     assert await FixedDeparture(engine, Mock()).hand_off() == ""
     assert [call.args[1].peers for call in engine.run.await_args_list] == attempts
     assert ["no other replica of keyspace kv" in message for message in caplog.messages] == [True] * (not attempts)
+
+
+async def test_fixed_replica_serves_again_if_its_leave_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FixedDeparture, "_repair", AsyncMock(side_effect=asyncio.CancelledError))
+    with pytest.raises(asyncio.CancelledError):
+        await FixedDeparture(Mock(keyspaces=["kv"]), member := Mock()).hand_off()
+    member.environment.set_obstacle.assert_called_with("")
