@@ -56,10 +56,16 @@ class StatusView:
     members: Sequence[Member]
     """The members, in display order."""
     ownership: Mapping[str, float]
-    """The fraction of all tokens that each endpoint owns. Endpoints whose share is unknown are omitted."""
+    """The fraction of all tokens that each endpoint of an unsharded cluster owns, as far as that is known."""
     ownership_unknown_reason: str
     ring: DescribeRingResponse | None = None
     """The partitions, if the cluster is sharded."""
+
+    def get_share(self, member: Member) -> float | None:
+        """Return the fraction of all tokens that ``member`` owns. It may have the endpoint of an earlier member."""
+        if self.ring is None:
+            return self.ownership.get(member.endpoint)
+        return 0.0 if member.ring_member is None else member.ring_member.owned_count / len(self.ring.partitions)
 
 
 def format_status(view: StatusView, *, color: bool, width: int | None) -> str:
@@ -67,8 +73,8 @@ def format_status(view: StatusView, *, color: bool, width: int | None) -> str:
 
     The cluster name is added at the top. Columns are dropped if the tables are wider than ``width``.
     """
-    ownership_title = "Owns (effective)" if view.ownership else "Owns"
     is_sharded = view.ring is not None
+    ownership_title = "Owns (effective)" if is_sharded or view.ownership else "Owns"
     rows = [("--", "Address", "Load", *(["Partitions"] if is_sharded else []), ownership_title, "Host ID", "Rack")]
     rows += [
         (
@@ -76,7 +82,7 @@ def format_status(view: StatusView, *, color: bool, width: int | None) -> str:
             member.endpoint,
             format_bytes(member.load_bytes),
             *([_format_partitions(member)] if is_sharded else []),
-            f"{view.ownership[member.endpoint]:.1%}" if member.endpoint in view.ownership else "?",
+            "?" if (share := view.get_share(member)) is None else f"{share:.1%}",
             member.host_id or "?",
             member.rack,
         )
@@ -147,7 +153,7 @@ def _build_notes(view: StatusView) -> list[str]:
     ]
     if is_repair_paused(view.members):
         notes.append("automatic repairs are paused; to continue them, run 'nodetool repair_admin schedule resume'")
-    if any(member.endpoint not in view.ownership for member in view.members):
+    if None in map(view.get_share, view.members):
         subject = "the ownership of the other nodes" if view.ownership else "ownership"
         notes.append(f"{subject} is unknown: {view.ownership_unknown_reason}")
     return notes + ([] if view.ring is None else list_ring_warnings(view.ring))
@@ -170,7 +176,7 @@ def status_to_json(view: StatusView) -> dict[str, Any]:
             "state": member.state[1],
             "status": member.liveness[0] + member.state[0],
             "load_bytes": member.load_bytes if member.load_bytes is None else int(member.load_bytes),
-            "owns_ratio": view.ownership.get(member.endpoint),
+            "owns_ratio": view.get_share(member),
             **({} if view.ring is None else partition_counts_to_json(member.ring_member)),
             "host_id": member.host_id,
             "generation": member.view.generation or None,
@@ -198,10 +204,7 @@ def _fetch_status(options: Options, keyspace: str) -> StatusView:
         view = node.query("GetClusterView")
         info = node.query("GetNodeInfo")
         if (ring := node.describe_ring(keyspace)) is not None:
-            members = list_members(view, ring)
-            shares = {entry.endpoint: entry.owned_count / len(ring.partitions) for entry in ring.members}
-            ownership = {member.endpoint: shares.get(member.endpoint, 0.0) for member in members}
-            return StatusView(view, info, members, ownership, "", ring)
+            return StatusView(view, info, list_members(view, ring), {}, "", ring)
         try:
             replica = node.call_repair("DescribeReplica", keyspace=keyspace)
         except NodetoolError as error:
