@@ -90,8 +90,12 @@ function connect() {
   share("start", null, Date.now() + Math.random());
   eventSource = new EventSource(`${BASE}live`);
   for (const name of Object.keys(HANDLERS)) eventSource.addEventListener(name, (event) => share(name, event.data));
-  // The browser has closed the stream if it received a status such as 503, or a proxy's 502.
-  eventSource.onerror = ({ target }) => share("end", target.readyState === EventSource.CLOSED ? "has too many open pages or is not running" : "is not responding");
+  eventSource.onerror = ({ target }) => {
+    // The browser has closed the stream if it received a status such as 503, or a proxy's 502.
+    const reason = target.readyState === EventSource.CLOSED ? "has too many open pages or is not running" : "is not responding";
+    // A stream that has had a tick also fails when its tab is closed, so only the next one can show a fault.
+    share("end", offsetMin < Infinity ? "" : reason);
+  };
 }
 
 otherTabs.onmessage = (event) => handleMessage(event.data);

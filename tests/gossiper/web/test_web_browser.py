@@ -219,15 +219,17 @@ def test_page_beyond_the_limit_says_so_and_connects_later(site: Site) -> None:
     expect_current(page)
 
 
-@pytest.mark.parametrize("is_hanging", [False, True])
-def test_seven_tabs_stay_current_and_outlive_the_tab_that_has_the_stream(site: Site, is_hanging: bool) -> None:
+@pytest.mark.parametrize("state", ["idle", "busy", "aborted"])
+def test_seven_tabs_stay_current_and_outlive_the_tab_that_has_the_stream(site: Site, state: str) -> None:
     with open_more_tabs(site.page, 6) as tabs:
         site.page.locator("summary").click()
         expect(site.page.locator(".why")).to_contain_text("is UP")
         site.page.evaluate(
             "new MutationObserver(() => window.hadNotice = true).observe($('notice'), {childList: true})"
         )
-        if is_hanging:  # The browser closes a busy tab without its last event.
+        if state == "aborted":  # The browser may abort the stream before it tells the tab that it is being closed.
+            tabs[-1].evaluate("eventSource.dispatchEvent(new Event('error'))")
+        if state == "busy":  # The browser closes a busy tab without its last event.
             tabs[-1].evaluate("void setTimeout(() => { for (const end = Date.now() + 5000; Date.now() < end;); })")
         tabs.pop().close()
         site.observer.publish({"note": "for all tabs"})
