@@ -5,7 +5,7 @@
 const SILENCE_MS_MAX = 7000, FOLLOWER_SILENCE_MS_MAX = 3000, RECONNECT_MS = 1000, TAKEOVER_MS_MAX = 300;
 const otherTabs = new BroadcastChannel(`status page ${BASE}`);
 // The ID of the stream that this tab follows, or 0. Only the tab that has opened that stream has an event source.
-let streamId = 0, eventSource = null, timer = null, offsetMin = Infinity;
+let streamId = 0, eventSource = null, timer = null, offsetMin = Infinity, tickedAt = -Infinity;
 // The time of the last tick without a problem, by the sender's clock.
 let currentAt = null;
 
@@ -39,8 +39,9 @@ const HANDLERS = {
   events: (update) => { events = update; drawEvents(); },
   ...CONTROL ? { controls: showControls } : { gaps: showGaps },
   tick: (tick) => {
+    tickedAt = performance.now();
     // On a slow link, ticks keep arriving but fall behind. Their delay counts as silence.
-    const offset = performance.now() - 1000 * tick.time;
+    const offset = tickedAt - 1000 * tick.time;
     offsetMin = Math.min(offsetMin, offset);
     if (eventSource) schedule(handleSilence, SILENCE_MS_MAX - (offset - offsetMin));
     // The tab with the stream may have been closed while it was busy. Only a new stream shows whether the node is silent.
@@ -66,7 +67,7 @@ function disconnect(reason) {
   closeStream();
   const advice = CONTROL ? " If you have started it again, open the address that it has printed." : "";
   if (reason) showStatus(false, `${CONTROL ? "The cluster" : observer || "The node"} ${reason}.${advice}`);
-  schedule(connect, (reason ? RECONNECT_MS : 0) + Math.random() * TAKEOVER_MS_MAX);
+  schedule(connect, (isConnected ? 0 : RECONNECT_MS) + Math.random() * TAKEOVER_MS_MAX);
 }
 const handleSilence = () => disconnect("is not responding");
 
@@ -77,7 +78,9 @@ function handleMessage({ id, name, data }) {
     [streamId, offsetMin, controls.time] = [id, Infinity, -Infinity];
     schedule(handleSilence, SILENCE_MS_MAX);
   } else if (id === streamId) {
-    if (name === "end") disconnect(data); else HANDLERS[name]?.(JSON.parse(data));
+    // A stream also fails when its tab is closed. So a tab believes another's failure only after a silence of its own.
+    if (name === "end") disconnect(eventSource || performance.now() - tickedAt > SILENCE_MS_MAX ? data : "");
+    else HANDLERS[name]?.(JSON.parse(data));
   }
 }
 
@@ -90,12 +93,8 @@ function connect() {
   share("start", null, Date.now() + Math.random());
   eventSource = new EventSource(`${BASE}live`);
   for (const name of Object.keys(HANDLERS)) eventSource.addEventListener(name, (event) => share(name, event.data));
-  eventSource.onerror = ({ target }) => {
-    // The browser has closed the stream if it received a status such as 503, or a proxy's 502.
-    const reason = target.readyState === EventSource.CLOSED ? "has too many open pages or is not running" : "is not responding";
-    // A stream that has had a tick also fails when its tab is closed, so only the next one can show a fault.
-    share("end", offsetMin < Infinity ? "" : reason);
-  };
+  // The browser has closed the stream if it received a status such as 503, or a proxy's 502.
+  eventSource.onerror = ({ target }) => share("end", target.readyState === EventSource.CLOSED ? "has too many open pages or is not running" : "is not responding");
 }
 
 otherTabs.onmessage = (event) => handleMessage(event.data);

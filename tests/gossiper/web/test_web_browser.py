@@ -227,8 +227,8 @@ def test_seven_tabs_stay_current_and_outlive_the_tab_that_has_the_stream(site: S
         site.page.evaluate(
             "new MutationObserver(() => window.hadNotice = true).observe($('notice'), {childList: true})"
         )
-        if state == "aborted":  # The browser may abort the stream before it tells the tab that it is being closed.
-            tabs[-1].evaluate("eventSource.dispatchEvent(new Event('error'))")
+        if state == "aborted":  # The browser may abort even a new stream before it tells the tab that it is closing.
+            tabs[-1].evaluate("connect(); eventSource.dispatchEvent(new Event('error'))")
         if state == "busy":  # The browser closes a busy tab without its last event.
             tabs[-1].evaluate("void setTimeout(() => { for (const end = Date.now() + 5000; Date.now() < end;); })")
         tabs.pop().close()
@@ -236,6 +236,14 @@ def test_seven_tabs_stay_current_and_outlive_the_tab_that_has_the_stream(site: S
         for tab in site.page, *tabs:
             expect(tab.locator(".says")).to_contain_text("for all tabs")
         assert not site.page.evaluate("window.hadNotice")
+
+
+def test_tab_shows_an_outage_while_only_another_tab_tries_to_connect(site: Site) -> None:
+    with open_more_tabs(site.page, 1) as (other,):
+        other.route("**/live", lambda _route: None)
+        site.page.evaluate("connect = () => {}")
+        other.evaluate("connect(); void setInterval(() => { eventSource?.onerror({ target: {} }); connect(); }, 500)")
+        expect_stale(site.page, "not responding")
 
 
 def test_clean_stop_and_clean_leave_are_not_logged_as_failures(site: Site) -> None:
