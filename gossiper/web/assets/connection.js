@@ -8,6 +8,8 @@ const otherTabs = new BroadcastChannel(`status page ${BASE}`);
 let streamId = 0, eventSource = null, timer = null, offsetMin = Infinity, tickedAt = -Infinity;
 // The time of the last tick without a problem, by the sender's clock.
 let currentAt = null;
+// Whether the browser is closing this tab, or has frozen it in the background.
+let isSuspended = false;
 
 function showStatus(connected, problem) {
   const isChanged = connected !== isConnected;
@@ -90,6 +92,8 @@ function share(name, data, id = streamId) {
 }
 
 function connect() {
+  // The timers of a closing tab still fire, and the other tabs would wait in vain for its stream.
+  if (isSuspended) return;
   share("start", null, Date.now() + Math.random());
   eventSource = new EventSource(`${BASE}live`);
   for (const name of Object.keys(HANDLERS)) eventSource.addEventListener(name, (event) => share(name, event.data));
@@ -97,8 +101,21 @@ function connect() {
   eventSource.onerror = ({ target }) => share("end", target.readyState === EventSource.CLOSED ? "has too many open pages or is not running" : "is not responding");
 }
 
+function suspend() {
+  isSuspended = true;
+  if (eventSource) share("end", "");
+}
+
+function resume() {
+  if (!isSuspended) return;
+  isSuspended = false;
+  connect();
+}
+
 otherTabs.onmessage = (event) => handleMessage(event.data);
-// A browser may freeze a tab in the background.
-for (const [target, kind] of [[window, "pagehide"], [document, "freeze"]]) target.addEventListener(kind, () => eventSource && share("end", ""));
+window.addEventListener("pagehide", suspend);
+window.addEventListener("pageshow", resume);
+document.addEventListener("freeze", suspend);
+document.addEventListener("resume", resume);
 connect();
 if (CONTROL) pollGaps();

@@ -238,6 +238,19 @@ def test_seven_tabs_stay_current_and_outlive_the_tab_that_has_the_stream(site: S
         assert not site.page.evaluate("window.hadNotice")
 
 
+@pytest.mark.parametrize(("leaving", "returning"), [("pagehide", "pageshow"), ("freeze", "resume")])
+def test_tab_that_is_closing_or_frozen_opens_no_stream_until_it_returns(
+    site: Site, leaving: str, returning: str
+) -> None:
+    dispatch = "kind => document.dispatchEvent(new Event(kind, { bubbles: true }))"
+    expect_current(site.page)
+    site.page.evaluate(dispatch, leaving)
+    assert site.page.evaluate("connect(); eventSource === null")  # Its timers may still fire.
+    site.observer.publish({"note": "in the meantime"})
+    site.page.evaluate(dispatch, returning)
+    expect(site.page.locator(".says")).to_contain_text("in the meantime")
+
+
 def test_tab_shows_an_outage_while_only_another_tab_tries_to_connect(site: Site) -> None:
     with open_more_tabs(site.page, 1) as (other,):
         other.route("**/live", lambda _route: None)
