@@ -13,6 +13,7 @@ from gossiper.core.detection.phi import PhiEstimator
 from gossiper.core.detection.watches import Watch
 from gossiper.core.engine import MembershipEngine
 from gossiper.core.model.member import NEVER, Member
+from gossiper.core.model.recency import store_latest
 
 #: The number of gaps kept per member, which is one minute at the default interval.
 GAPS_MAX: Final = 60
@@ -97,10 +98,9 @@ class GapRecorder:
         self._watch = watch
         if watch is None:
             return
-        gaps = self._gaps[watch.member] = self._gaps.pop(watch.member, _Gaps(watch.detector))
+        gaps = self._gaps.get(watch.member, _Gaps(watch.detector))
         gaps.detector = watch.detector
-        if len(self._gaps) > MEMBERS_MAX:
-            del self._gaps[next(iter(self._gaps))]
+        store_latest(self._gaps, watch.member, gaps, MEMBERS_MAX)
 
     def _record_arrival(self, member: Member, gaps: _Gaps, heard_at: float) -> None:
         if heard_at <= gaps.heard_at:

@@ -7,6 +7,7 @@ section 3.4.3.
 from typing import Final, NamedTuple
 
 from gossiper.core.model.messages import UserEvent
+from gossiper.core.model.recency import store_latest
 
 #: The size of the replay window, in Lamport times. It exceeds the number of events that are in flight concurrently.
 REPLAY_WINDOW: Final = 1024
@@ -38,12 +39,10 @@ class ReplayWindows:
 
     def record(self, event: UserEvent) -> None:
         """Record a new event."""
-        generation, latest_time, bitmap = self.windows.pop(event.endpoint, _Window())
+        generation, latest_time, bitmap = self.windows.get(event.endpoint, _Window())
         if event.generation > generation:
             latest_time, bitmap = event.lamport_time, 0
         if event.lamport_time > latest_time:
             latest_time, bitmap = event.lamport_time, bitmap << min(event.lamport_time - latest_time, REPLAY_WINDOW)
         bitmap = (bitmap | 1 << (latest_time - event.lamport_time)) & ((1 << REPLAY_WINDOW) - 1)
-        self.windows[event.endpoint] = _Window(event.generation, latest_time, bitmap)
-        if len(self.windows) > ORIGINS_MAX:
-            del self.windows[next(iter(self.windows))]
+        store_latest(self.windows, event.endpoint, _Window(event.generation, latest_time, bitmap), ORIGINS_MAX)

@@ -15,6 +15,7 @@ from typing import Final
 
 from gossiper.core.model.application_states import GONE_EXPIRE_SECONDS
 from gossiper.core.model.messages import EndpointState
+from gossiper.core.model.recency import store_latest
 
 #: The maximum number of endpoints per kind of quarantine, at 100 bytes each. The oldest entries are evicted first.
 QUARANTINE_ENTRIES_MAX: Final = 10_000
@@ -40,12 +41,10 @@ class Quarantine:
         The entry expires at the monotonic time ``until``. Pass ``FOREVER`` to make it permanent.
         """
         if until == FOREVER:
-            self._permanent_entries[endpoint] = max(generation, self._permanent_entries.pop(endpoint, 0))
+            generation = max(generation, self._permanent_entries.get(endpoint, 0))
+            store_latest(self._permanent_entries, endpoint, generation, QUARANTINE_ENTRIES_MAX)
         else:
-            self._temporary_entries[endpoint] = (generation, until)
-        for endpoints in (self._permanent_entries, self._temporary_entries):
-            if len(endpoints) > QUARANTINE_ENTRIES_MAX:
-                endpoints.pop(next(iter(endpoints)))
+            store_latest(self._temporary_entries, endpoint, (generation, until), QUARANTINE_ENTRIES_MAX)
 
     def is_rejected(self, endpoint: str, generation: int, now: float) -> bool:
         """Return True if gossip about this generation of ``endpoint`` must be ignored."""
