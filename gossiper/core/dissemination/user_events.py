@@ -52,7 +52,8 @@ class UserEvents:
         self.lamport_time += 1
         event = replace(event, generation=self._state.sender.generation, lamport_time=self.lamport_time)
         if event.generation:
-            return [self._spread(event)]
+            self._rumours.add_event(event)
+            return [Notify(event)]
         self._held.append((self._state.now.monotonic + EVENT_SECONDS_MAX, event))
         return [Notify(event), *self.expire_held()]
 
@@ -83,7 +84,8 @@ class UserEvents:
             if self._accept(event):
                 time_max = int(state.now.wall * LAMPORT_TIMES_PER_SECOND_MAX)
                 self.lamport_time = max(self.lamport_time, min(event.lamport_time, time_max))
-                effects.append(self._spread(event, source=source, hops=message.hops))
+                self._rumours.add_event(event, source=source, hops=message.hops)
+                effects.append(Notify(event))
         return effects
 
     def _accept(self, event: UserEvent) -> bool:
@@ -100,11 +102,6 @@ class UserEvents:
             return False
         self.replays.record(event)
         return True
-
-    def _spread(self, event: UserEvent, *, source: str = "", hops: int = 0) -> Effect:
-        """Queue ``event`` for the peers, and return the effect that delivers it to the local application."""
-        self._rumours.add_event(event, source=source, hops=hops)
-        return Notify(event)
 
 
 def _check_sizes(event: UserEvent) -> None:

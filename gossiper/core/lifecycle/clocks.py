@@ -38,14 +38,12 @@ class PeerClocks(dict[str, float]):
         ahead_seconds = self.ahead_seconds
         if ahead_seconds is None or abs(ahead_seconds) <= CLOCK_SKEW_WARNING_SECONDS:
             return ""
+        offset = f"{_format_duration(abs(ahead_seconds))} {'ahead of' if ahead_seconds > 0 else 'behind'}"
         if ahead_seconds > 0:
-            offset = f"{_format_duration(ahead_seconds)} ahead of"
             consequence = "if it ever gets more than a day ahead, they will reject this node"
         elif -ahead_seconds <= GENERATION_AHEAD_SECONDS_MAX:
-            offset = f"{_format_duration(-ahead_seconds)} behind"
             consequence = "if its data directory is lost, they may ignore this node"
         else:
-            offset = f"{_format_duration(-ahead_seconds)} behind"
             consequence = "this node rejects their generations as more than a day ahead, and sees no peers"
         peers_text = f"{format_count(len(self), 'node')} that replied ({_format_peers(self)})"
         return f"the clock of this node is {offset} {peers_text}: {consequence}; correct its clock"
