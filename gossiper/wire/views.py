@@ -8,7 +8,7 @@ from typing import Final
 from gossiper import limits
 from gossiper.core.model.messages import Liveness, Opinion, PhiReading, Sender, ViewReply
 from gossiper.v1 import gossip_pb2
-from gossiper.wire.checks import check_endpoint, check_number, quote, reject
+from gossiper.wire.checks import check_count, check_endpoint, check_number, quote, reject
 
 #: The longest accepted silence, about 35,000 years. A float of seconds keeps millisecond precision up to this value.
 _SILENCE_MS_MAX: Final = 2**50
@@ -35,8 +35,7 @@ def encode_opinion(opinion: Opinion) -> gossip_pb2.Opinion:
 
 def decode_view_reply(sender: Sender, wire: gossip_pb2.ViewReply) -> ViewReply:
     """Decode and validate the reply that ``sender`` sent."""
-    if len(wire.not_alive) > limits.ENDPOINTS_MAX:
-        reject("too_large", f"a view has {len(wire.not_alive)} members, but the limit is {limits.ENDPOINTS_MAX}")
+    check_count("members in a view", len(wire.not_alive), limits.ENDPOINTS_MAX)
     if len(wire.member_hashes) % limits.MEMBER_HASH_BYTES:
         reject("invalid_field", f"a view has incomplete member hashes of {len(wire.member_hashes)} bytes")
     return ViewReply(
