@@ -28,12 +28,9 @@ def parse_endpoint(text: str) -> tuple[str, int]:
     host, colon, port_text = text.rpartition(":")
     if not colon or not host:
         raise ValueError(f"invalid endpoint {text!r}: expected host:port")
-    if not (port_text.isascii() and port_text.isdigit()) or len(port_text) > 5:
+    if not is_port(port_text) or len(port_text) > 5:
         raise ValueError(f"invalid endpoint {text!r}: port {port_text!r} is not a number from 0 to 65535")
-    port = int(port_text)
-    if port > 65535:
-        raise ValueError(f"invalid endpoint {text!r}: port {port} is greater than 65535")
-    return _canonical_host(host, text), port
+    return _canonical_host(host, text), int(port_text)
 
 
 def _canonical_host(host: str, text: str) -> str:
