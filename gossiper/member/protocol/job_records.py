@@ -95,15 +95,12 @@ class RecordFile:
     def _merge(self, records: Mapping[str, RunRecord], now_ms: int) -> dict[str, RunRecord]:
         """Merge ``records`` into the file, and return what it held before."""
         path = self._find_path()
-        lock = _acquire(path.with_name(f"{path.name}.lock"))
-        try:
+        with _acquire(path.with_name(f"{path.name}.lock")):
             previous = self._read(path)
             merged = merge_records((previous, records), now_ms)
             if merged != previous:
                 replace_file(path, (format_rows(merged) or "{}").encode())
             return previous
-        finally:
-            lock.release()
 
     def _read(self, path: Path) -> dict[str, RunRecord]:
         make_private(path)

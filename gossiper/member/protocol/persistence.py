@@ -231,16 +231,12 @@ def reset_identity(directory: Path) -> Path | None:
     path = directory / IDENTITY_FILE_NAME
     if not directory.is_dir():
         raise LocalStateError(f"{directory} is not a directory; specify the node's data directory")
-    lock = _lock_directory(directory)
-    try:
-        with _translate_os_errors("cannot rename", path):
-            if not path.exists():
-                return None
-            new_path = path.rename(path.with_name(f"{IDENTITY_FILE_NAME}.corrupt"))
-            sync_directory(directory)
-            return new_path
-    finally:
-        lock.release()
+    with _lock_directory(directory), _translate_os_errors("cannot rename", path):
+        if not path.exists():
+            return None
+        new_path = path.rename(path.with_name(f"{IDENTITY_FILE_NAME}.corrupt"))
+        sync_directory(directory)
+        return new_path
 
 
 def _lock_directory(directory: Path) -> FileLock:
