@@ -293,19 +293,15 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
         """Do nothing, because a virtual-time loop has no I/O events."""
 
 
-def _make_unsupported_method(name: str) -> Callable[..., NoReturn]:
-    def raise_unsupported(*_: Any, **__: Any) -> NoReturn:
-        raise VirtualTimeError(
-            f"{name} requires real I/O, which a virtual-time loop does not support; "
-            "use an in-memory replacement (for gossip, gossiper.transport.memory) or run this test on a real loop"
-        )
-
-    raise_unsupported.__name__ = name
-    return raise_unsupported
+def _raise_unsupported(name: str, /, *_: Any, **__: Any) -> NoReturn:
+    raise VirtualTimeError(
+        f"{name} requires real I/O, which a virtual-time loop does not support; "
+        "use an in-memory replacement (for gossip, gossiper.transport.memory) or run this test on a real loop"
+    )
 
 
 for _name in _UNSUPPORTED_METHODS:
-    setattr(VirtualEventLoop, _name, _make_unsupported_method(_name))
+    setattr(VirtualEventLoop, _name, partial(_raise_unsupported, _name))
 
 
 def _get_task_location(task: asyncio.Task[Any]) -> str:

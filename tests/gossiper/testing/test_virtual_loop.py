@@ -350,7 +350,7 @@ def test_every_io_method_of_abstract_loop_is_overridden() -> None:
     for name, member in inspect.getmembers(asyncio.AbstractEventLoop, inspect.isfunction):
         if any(keyword in name for keyword in keywords) and not name.startswith(("remove_", "_")):
             assert getattr(VirtualEventLoop, name) is not member, name
-            assert getattr(VirtualEventLoop, name).__qualname__.startswith("_make_unsupported_method"), name
+            assert getattr(VirtualEventLoop, name).func.__name__ == "_raise_unsupported", name
 
 
 async def test_misuse_inside_real_loop_raises_clear_error() -> None:
