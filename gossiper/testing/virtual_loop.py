@@ -254,8 +254,6 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
         Raises:
             RuntimeError: The loop is closed.
         """
-        if self.is_closed():
-            raise RuntimeError("Event loop is closed")
         future: asyncio.Future[T] = self.create_future()
         job = self._jobs[future] = partial(self._run_job, future, func, args)
         context = contextvars.Context()  # a pool thread does not inherit the caller's context
