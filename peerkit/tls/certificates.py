@@ -435,17 +435,13 @@ def _verify_as_peer(directory: Path, material: KeyMaterial, *, is_server: bool) 
         TlsError: If a file is invalid.
         SSLError: If the peer rejects the certificate.
     """
-    client_context, server_context = (
-        _make_ssl_context(directory, material, protocol)
-        for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
-    )
+    client_context = _make_ssl_context(directory, material, ssl.PROTOCOL_TLS_CLIENT)
+    server_context = _make_ssl_context(directory, material, ssl.PROTOCOL_TLS_SERVER)
     client_context.verify_mode = ssl.CERT_REQUIRED if is_server else ssl.CERT_NONE
     server_context.verify_mode = ssl.CERT_REQUIRED
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client, server = (
-        client_context.wrap_bio(to_client, to_server),
-        server_context.wrap_bio(to_server, to_client, server_side=True),
-    )
+    client = client_context.wrap_bio(to_client, to_server)
+    server = server_context.wrap_bio(to_server, to_client, server_side=True)
     for ssl_object in (client, server, client, server):
         with suppress(ssl.SSLWantReadError):
             ssl_object.do_handshake()
