@@ -127,8 +127,7 @@ async def _bind(endpoint: str, tls: Tls | None, add_port: Callable[[str, int], i
                 tls.check_listener(join_endpoint(address, port))
     except TlsError as error:
         raise ListenError(str(error)) from None
-    unavailable_error: OSError | None = None
-    is_bound = False
+    unavailable_errors: list[OSError] = []
     for address in addresses:
         try:
             async with _lock_port(address, port):
@@ -137,13 +136,11 @@ async def _bind(endpoint: str, tls: Tls | None, add_port: Callable[[str, int], i
         except OSError as error:
             if error.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
                 raise make_listen_error(join_endpoint(address, port), error.errno) from error
-            unavailable_error = error
+            unavailable_errors.append(error)
         except RuntimeError as error:  # Another program took the port after our test bind.
             raise make_listen_error(join_endpoint(address, port), errno.EADDRINUSE) from error
-        else:
-            is_bound = True
-    if unavailable_error is not None and not is_bound:
-        raise make_listen_error(endpoint, unavailable_error.errno) from unavailable_error
+    if len(unavailable_errors) == len(addresses):
+        raise make_listen_error(endpoint, unavailable_errors[-1].errno) from unavailable_errors[-1]
     return f"{host}:{port}"
 
 
