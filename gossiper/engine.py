@@ -6,7 +6,6 @@ This module only runs ``gossiper.core`` and the parts of ``gossiper.coordination
 
 from collections.abc import Mapping, Sequence
 from random import Random
-from types import MappingProxyType
 
 from gossiper.coordination.election.leadership import Leadership
 from gossiper.coordination.events import Event, LeaderChanged
@@ -56,7 +55,7 @@ class GossipEngine(MembershipEngine):
         rng: Random,
         now: Now,
         min_members: int = 1,
-        saved_runs: Mapping[str, RunRecord] = MappingProxyType({}),
+        saved_runs: Mapping[str, RunRecord] = frozendict(),
     ) -> None:
         super().__init__(config, rng=rng, now=now)
         self.schedule.needs_replies = min_members > 1
