@@ -86,9 +86,7 @@ class Comparison:
 
     async def compare_roots(self) -> list[ValidatedRange]:
         """Compare the roots of all ranges, and record the peers that fail or object."""
-        results, findings = await self.batch_client.validate()
-        self._context.record(findings)
-        self._context.report_failures(findings.failed_peers)
+        results = await self.batch_client.validate()
         for result in results:
             for endpoint, reason in result.objections.items():
                 self._context.add_fault(result.selection, reason, endpoint=endpoint)
