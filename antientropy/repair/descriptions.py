@@ -1,11 +1,10 @@
 """Describes the replicas of a keyspace for operators."""
 
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 
 from antientropy.core.merkle import Root
-from antientropy.core.tokens import ALL_TOKENS, TOKEN_BITS, TokenRange
+from antientropy.core.tokens import ALL_TOKENS, TokenRange, compute_token_ratio
 from antientropy.repair.history import RepairedRange, fetch_peer_histories, summarize_ranges
 from antientropy.repair.local import LocalNode
 from antientropy.repair.membership import Membership, ReplicatedRange, is_covered
@@ -32,11 +31,10 @@ async def describe_replica(node: LocalNode, keyspace: str) -> ReplicaDescription
 def _describe_placement(membership: Membership, keyspace: str) -> ReplicaDescription:
     """Describe the replicas of a keyspace, as if the local one had no rows."""
     ranges = membership.list_known_ranges(keyspace)
-    token_counts: Counter[str] = Counter()
-    for local_range in ranges:
-        token_count = local_range.token_range.last - local_range.token_range.first + 1
-        token_counts.update(dict.fromkeys(local_range.replicas, token_count))
-    ratios = {endpoint: count / (1 << TOKEN_BITS) for endpoint, count in sorted(token_counts.items())}
+    ratios = {
+        endpoint: compute_token_ratio([part.token_range for part in ranges if endpoint in part.replicas])
+        for endpoint in sorted({endpoint for part in ranges for endpoint in part.replicas})
+    }
     replica_counts = {len(local_range.replicas) for local_range in ranges}
     return ReplicaDescription(
         keyspace=keyspace,
