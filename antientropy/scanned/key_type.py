@@ -28,6 +28,10 @@ _TYPE_NAMES: Final = {ord("s"): "str", ord("b"): "bytes", ord("i"): "int"}
 _NAMED_ENTRY, _NOT_NAMED = "key_type", "unknown"
 #: The wait of rule 3.
 _SAVE_SECONDS_MAX: Final = 0.5
+_ADVICE: Final = (
+    "pass partition_of() the type that scan() returns. To change the type, stop all nodes, and delete the "
+    "entries that start with 'key_type' from their system tables"
+)
 #: The number of calls on the class, by the name of the type.
 _class_calls: Final = Counter[str]()
 
@@ -73,7 +77,7 @@ class KeyType:
             (thread := threading.Thread(target=self._try_to_save, name="antientropy key type", daemon=True)).start()
             thread.join(_SAVE_SECONDS_MAX)
         if name != self.name:
-            raise TypeError(f"the keys of this store are {self.name}, got {name}; {self._advise()}")
+            raise TypeError(f"the keys of this store are {self.name}, got {name}; {_ADVICE}")
 
     def check_scanned_keys(self, first_bytes: Iterable[int]) -> None:
         """Raise ``ScanError`` if the first bytes of a scan's encoded keys show another type. This blocks."""
@@ -86,7 +90,7 @@ class KeyType:
                 self.name = name
                 self._save()
             if name != self.name:
-                raise ScanError(f"scan() returned a key of type {name}, but the keys are {self.name}; {self._advise()}")
+                raise ScanError(f"scan() returned a key of type {name}, but the keys are {self.name}; {_ADVICE}")
 
     def _check_other_callers(self, name: str) -> None:
         """Raise ``ScanError`` if the calls that name no keyspace have had only other types than ``name``."""
@@ -111,9 +115,3 @@ class KeyType:
             self._save()
         except Exception as error:  # noqa: BLE001 - the next scan tries again, and fails if the error lasts
             logger.warning("cannot write the type of the keys to the system table: %r", error)
-
-    def _advise(self) -> str:
-        return (
-            "pass partition_of() the type that scan() returns. To change the type, stop all nodes, and delete the "
-            "entries that start with 'key_type' from their system tables"
-        )
