@@ -44,6 +44,8 @@ _STORE_USER_KEY: Final = "kvstore.joining"
 #: The polling interval of ``--wait-alive``. It adds no noticeable delay, yet is much longer than a poll takes.
 WAIT_POLL_SECONDS: Final = 0.2
 WAIT_SECONDS_DEFAULT: Final = 30.0
+#: The shortest time after which ``--wait-alive`` considers a node unresponsive, unless ``--timeout`` is shorter.
+_STALL_SECONDS_MIN: Final = 2.0
 _NO_ROWS_REASON: Final = "keeps no rows of the sharded store"
 
 
@@ -253,23 +255,23 @@ def _wait_alive(
 ) -> tuple[StatusView | None, str]:
     """Poll until ``alive_count`` nodes are alive. Return the last view and an error message (empty on success)."""
     deadline = time.monotonic() + wait_seconds
-    view, error_message, expires_at = None, "", 0.0
+    view, error_message, stall_seconds = None, "", _STALL_SECONDS_MIN
     while True:
         # Limit each call to the remaining time in case the node hangs, but give the last call a chance to succeed.
         started_at = time.monotonic()
-        remaining_seconds = max(WAIT_POLL_SECONDS, round(deadline - started_at, 1))
+        call_seconds = min(options.timeout_seconds, max(WAIT_POLL_SECONDS, round(deadline - started_at, 1)))
         try:
-            view = _fetch_status(
-                replace(options, timeout_seconds=min(options.timeout_seconds, remaining_seconds)), keyspace
-            )
-            # The last calls get less time than the node needs, so their timeouts must not replace a recent answer.
-            expires_at = time.monotonic() + 2 * (time.monotonic() - started_at + 2 * WAIT_POLL_SECONDS)
+            view = _fetch_status(replace(options, timeout_seconds=call_seconds), keyspace)
+            stall_seconds = max(_STALL_SECONDS_MIN, 2 * (time.monotonic() - started_at))
             if not view.info.gossip_active:
                 error_message = "gossip is off on the queried node, so it cannot determine which nodes are alive"
             elif not (error_message := _describe_shortfall(view.members, alive_count)):
                 return view, ""
         except UnreachableError as error:
-            if time.monotonic() >= expires_at:
+            # The last calls get less time than the node needs, so their timeouts must not replace an earlier outcome.
+            is_shortened = call_seconds < min(options.timeout_seconds, stall_seconds)
+            has_timed_out = time.monotonic() >= started_at + call_seconds
+            if not (error_message and is_shortened and has_timed_out):
                 view, error_message = None, error.message.rstrip(".")
         if time.monotonic() >= deadline:
             return view, error_message
