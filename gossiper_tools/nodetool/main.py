@@ -111,7 +111,6 @@ _SECTIONS: Final[dict[str, tuple[click.Command, ...]]] = {
     cls=NodetoolGroup,
     sections=_SECTIONS,
     epilog=_EPILOG,
-    options_metavar="[OPTIONS]",
     never_suggested=_DISRUPTIVE_COMMANDS,
 )
 @node_options

@@ -158,7 +158,6 @@ def node_options[F: Callable[..., Any]](command: F, *, hidden: bool = False) -> 
         click.option(
             "--output",
             type=click.Choice(["text", "json"]),
-            metavar="[text|json]",
             help="Output format.  [default: text]",
             **common_kwargs,
         ),
@@ -166,7 +165,6 @@ def node_options[F: Callable[..., Any]](command: F, *, hidden: bool = False) -> 
             "--timeout",
             "timeout_seconds",
             type=seconds,
-            metavar="SECONDS",
             help=f"How long to wait for a response.  [default: {TIMEOUT_SECONDS_DEFAULT:g}]",
             **common_kwargs,
         ),
@@ -196,9 +194,7 @@ def node_options[F: Callable[..., Any]](command: F, *, hidden: bool = False) -> 
     return implied_flag("-pp", "--print-port")(command)
 
 
-def node_command(
-    *examples: str, group: click.Group | None = None, name: str | None = None
-) -> Callable[[Callable[..., Any]], click.Command]:
+def node_command(*examples: str, group: click.Group | None = None) -> Callable[[Callable[..., Any]], click.Command]:
     """Return a decorator that turns a function into a command, with ``examples`` at the end of its help.
 
     The function receives the :class:`Options` as its first argument. The help summarizes the common options in one
@@ -207,7 +203,7 @@ def node_command(
 
     def decorate(function: Callable[..., Any]) -> click.Command:
         command_decorator = click.command if group is None else group.command
-        return command_decorator(name, cls=NodetoolCommand, epilog=format_examples(*examples) + _COMMON_OPTIONS_HELP)(
+        return command_decorator(cls=NodetoolCommand, epilog=format_examples(*examples) + _COMMON_OPTIONS_HELP)(
             node_options(pass_options(function), hidden=True)
         )
 

@@ -38,7 +38,6 @@ _UNLIMITED_VALUES: Final = ("0", "none", "unlimited")
     "repair_admin",
     cls=NodetoolGroup,
     invoke_without_command=True,
-    options_metavar="[OPTIONS]",
     epilog=format_examples(
         "nodetool repair_admin list",
         "nodetool repair_admin cancel 47249135",
@@ -68,7 +67,6 @@ def _show_repairs(options: Options, repairs: Sequence[RepairInfo], now: float) -
     "nodetool repair_admin list",
     "nodetool repair_admin list --output json | jq '.repairs[].progress_ratio'",
     group=repair_admin,
-    name="list",
 )
 def list_command(options: Options) -> None:
     """List the repairs in progress."""

@@ -296,7 +296,6 @@ def _wait_alive(
 @click.option(
     "--wait-seconds",
     type=seconds,
-    metavar="SECONDS",
     help=f"Timeout for --wait-alive.  [default: {WAIT_SECONDS_DEFAULT:g}]",
 )
 def status(
