@@ -43,9 +43,9 @@ _DAY_SECONDS: Final = 86_400.0
 _YEAR_SECONDS: Final = 366 * _DAY_SECONDS
 
 
-def _setting(default: object, metavar: str, help_text: str) -> Any:
+def _setting(default: object, metavar: str, help_text: str, *, is_secret: bool = False) -> Any:
     """Return a dataclass field for a setting, with the metavar and help text for ``kvstore serve --help``."""
-    return field(default=default, metadata={"metavar": metavar, "help": help_text})
+    return field(default=default, repr=not is_secret, metadata={"metavar": metavar, "help": help_text})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,18 +133,14 @@ class KvStoreConfig:
     )
     interval_seconds: float = _setting(1.0, "SECONDS", "Gossip interval.")
     # This setting has no option, because other users can read the arguments of a process.
-    secret: str | tuple[str, ...] | None = field(
-        default=None,
-        repr=False,
-        metadata={"metavar": "", "help": "The output of `gossiper secret`. Only available in the file."},
+    secret: str | tuple[str, ...] | None = _setting(
+        None, "", "The output of `gossiper secret`. Only available in the file.", is_secret=True
     )
-    secret_file: Path | None = field(
-        default=None,
-        repr=False,
-        metadata={
-            "metavar": "FILE",
-            "help": "File with the output of `gossiper secret`. Default: $GOSSIPER_SECRET, or private to this user.",
-        },
+    secret_file: Path | None = _setting(  # noqa: RUF009 - returns a dataclass field
+        None,
+        "FILE",
+        "File with the output of `gossiper secret`. Default: $GOSSIPER_SECRET, or private to this user.",
+        is_secret=True,
     )
     plaintext: bool = _setting(False, "", "Let anyone read and write all rows, without encryption.")
     tls: Path | None = _setting(  # noqa: RUF009 - returns a dataclass field
