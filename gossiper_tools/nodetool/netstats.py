@@ -17,7 +17,6 @@ from peerkit.logs import escape_unprintable
 lazy from antientropy.sharding.v1.admin_pb2 import DescribeRingResponse
 lazy from gossiper.v1.admin_pb2 import GetNodeInfoResponse
 
-_SERIES_PATTERN: Final = re.compile(r"(\w+)(?:\{(.*)\})?")
 _LABEL_PATTERN: Final = re.compile(r'(\w+)="([^"]*)"')
 #: The common message kinds, in the order in which the protocol uses them. All other kinds are listed last.
 _MESSAGE_KINDS: Final = ("syn", "ack", "ack2", "rumour", "receipt", "watch", "heartbeat", "echo_request", "echo_reply")
@@ -32,7 +31,8 @@ def netstats_to_json(info: GetNodeInfoResponse) -> dict[str, Any]:
     exchanges = dict.fromkeys(_EXCHANGE_KINDS, 0)
     failures: dict[str, list[dict[str, Any]]] = {"gossiper_refused_total": [], "gossiper_send_failures_total": []}
     for counter in info.counters:
-        name, labels = _parse_series(counter.name)
+        name, _, label_text = counter.name.partition("{")
+        labels = dict(_LABEL_PATTERN.findall(label_text))
         value = int(counter.value)
         if name in {"gossiper_messages_total", "gossiper_message_bytes_total"}:
             messages = traffic.setdefault(labels.get("kind", ""), Counter())
@@ -57,12 +57,6 @@ def netstats_to_json(info: GetNodeInfoResponse) -> dict[str, Any]:
         "refused": failures["gossiper_refused_total"],
         "send_failures": failures["gossiper_send_failures_total"],
     }
-
-
-def _parse_series(text: str) -> tuple[str, dict[str, str]]:
-    """Parse a Prometheus series name into the metric name and its labels."""
-    match = _SERIES_PATTERN.fullmatch(text)
-    return (match[1], dict(_LABEL_PATTERN.findall(match[2] or ""))) if match else (text, {})
 
 
 def format_netstats(content: Mapping[str, Any], ring: DescribeRingResponse | None) -> str:
