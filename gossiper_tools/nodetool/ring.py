@@ -61,21 +61,20 @@ def count_readable_copies(partition: Partition) -> int:
     return sum(replica.alive and is_complete(replica) for replica in partition.replicas)
 
 
-def list_unadopted_members(view: DescribeRingResponse) -> list[str]:
-    """Return the endpoints of the members that have yet to adopt the replication factor, which is then changing."""
-    endpoints = (member.endpoint for member in view.members if member.replication_factor != view.replication_factor)
-    return sorted(endpoints, key=address_sort_key)
+def count_unadopted_members(view: DescribeRingResponse) -> int:
+    """Return the number of members that have yet to adopt the replication factor, which is then changing."""
+    return sum(member.replication_factor != view.replication_factor for member in view.members)
 
 
 def format_adoption(view: DescribeRingResponse) -> str:
     """Format the number of members that have adopted the replication factor."""
-    adopted_count = len(view.members) - len(list_unadopted_members(view))
+    adopted_count = len(view.members) - count_unadopted_members(view)
     return f"adopted by {adopted_count} of {format_count(len(view.members), 'member')}"
 
 
 def format_replication_factor(view: DescribeRingResponse) -> str:
     """Format the replication factor, with the progress of its change if there is one."""
-    if list_unadopted_members(view):
+    if count_unadopted_members(view):
         return f"changing to {view.replication_factor} ({format_adoption(view)})"
     return str(view.replication_factor)
 
@@ -160,7 +159,7 @@ def ring_state_to_json(view: DescribeRingResponse) -> dict[str, Any]:
     return {
         "created": view.created,
         "replication_factor": view.replication_factor,
-        "changing_replication_factor": bool(list_unadopted_members(view)),
+        "changing_replication_factor": bool(count_unadopted_members(view)),
         "lost_partitions": [entry.partition for entry in view.partitions if entry.lost],
         "warnings": list_ring_warnings(view),
     }
@@ -191,7 +190,7 @@ def _describe_handoff_state(view: DescribeRingResponse) -> str:
         return f"blocked: {describe_wait(handoff)}"
     # The source of a copy need not have any partition that is moving.
     is_moving = handoff.incoming_count or handoff.outgoing_count or handoff.HasField("remaining_seconds")
-    if not (is_moving or list_unadopted_members(view)):
+    if not (is_moving or count_unadopted_members(view)):
         return "idle"
     return f"running: {wait}" if (wait := describe_wait(handoff)) else "running"
 
@@ -231,5 +230,5 @@ def handoff_to_json(view: DescribeRingResponse) -> dict[str, Any]:
         "failure": view.failure or None,
         "moving_members": members,
         "replication_factor": view.replication_factor,
-        "changing_replication_factor": bool(list_unadopted_members(view)),
+        "changing_replication_factor": bool(count_unadopted_members(view)),
     }
