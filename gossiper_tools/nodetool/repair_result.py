@@ -226,10 +226,10 @@ def _describe_selection(ratio: float) -> str:
 
 def _format_flows(flows: Sequence[FlowPreview], *, verbose: bool) -> list[str]:
     """Format a preview as a table with one row per source and target, followed by a sample of the keys."""
-    rows = [("From", "To", "Rows", "Bytes", "Tombstones")]
-    rows += [(flow.source, flow.target, *_format_totals([flow])) for flow in flows]
+    rows = [["From", "To", "Rows", "Bytes", "Tombstones"]]
+    rows += [[flow.source, flow.target, *_format_totals([flow])] for flow in flows]
     if len(flows) > 1:
-        rows.append(("Total", "", *_format_totals(flows)))
+        rows.append(["Total", "", *_format_totals(flows)])
     lines = format_fitted_table(rows)
     flows_with_keys = [flow for flow in flows if flow.first_keys]
     if flows_with_keys:
@@ -246,20 +246,17 @@ def _count_unlisted(flow: FlowPreview) -> int:
     return max(0, flow.rows - len(flow.first_keys) - len(flow.further_keys))
 
 
-def _format_totals(flows: Sequence[FlowPreview]) -> tuple[str, str, str]:
-    rows, size_bytes, tombstones = (
-        sum(getattr(flow, name) for flow in flows) for name in ("rows", "row_bytes", "tombstones")
-    )
-    return f"{rows:,}", f"{size_bytes:,}", f"{tombstones:,}"
+def _format_totals(flows: Sequence[FlowPreview]) -> list[str]:
+    totals = (sum(getattr(flow, name) for flow in flows) for name in ("rows", "row_bytes", "tombstones"))
+    return [f"{total:,}" for total in totals]
 
 
 def _format_key(key: bytes, *, verbose: bool) -> str:
     """Format a key as text if it is printable, and in hexadecimal otherwise. Without ``verbose``, it is truncated."""
     text = _try_decode(key)
-    display_text = f"0x{key.hex()}" if text is None or not text.isprintable() else text
-    return (
-        display_text if verbose or len(display_text) <= _KEY_LENGTH_MAX else display_text[: _KEY_LENGTH_MAX - 1] + "…"
-    )
+    if text is None or not text.isprintable():
+        text = f"0x{key.hex()}"
+    return text if verbose or len(text) <= _KEY_LENGTH_MAX else text[: _KEY_LENGTH_MAX - 1] + "…"
 
 
 def _try_decode(key: bytes) -> str | None:
