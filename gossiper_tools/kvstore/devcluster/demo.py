@@ -155,12 +155,8 @@ class Demo:
                 scan = client.scan(consistency=Consistency.LOCAL, include_tombstones=True)
                 replicas.append({row.key: row for row in scan})
             values = {key: None if row.deleted else row.value for key, row in replicas[-1].items()}
-            wrong_keys = [
-                key
-                for key in values.keys() | self._expected_values.keys()
-                if values.get(key) != self._expected_values.get(key)
-            ]
-            if wrong_keys or values.keys() != self._expected_values.keys():
+            wrong_keys = sorted({key for key, _ in values.items() ^ self._expected_values.items()})
+            if wrong_keys:
                 raise DemoError(f"{node.name} has {len(wrong_keys)} wrong rows, for example {wrong_keys[:3]}")
         if not replicas[0] == replicas[1] == replicas[2]:
             raise DemoError("the replicas have the same values but different row versions")
