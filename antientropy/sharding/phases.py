@@ -21,7 +21,7 @@ from antientropy.repair.rpc.transport import PeerTransport
 from antientropy.sharding.core.placement import partition_of
 from antientropy.sharding.core.quorum import View
 from antientropy.sharding.core.roster import Roster
-from antientropy.sharding.errors import Reason, RequestError
+from antientropy.sharding.errors import ERROR_PREFIX, Reason, RequestError
 from antientropy.sharding.limits import (
     SPECULATIVE_RETRY_SECONDS,
 )
@@ -29,6 +29,7 @@ from antientropy.sharding.links import Operation, ReplicaLink
 from antientropy.sharding.replica import LocalReplica, Result, WriteOperation, find_partitions
 from antientropy.sharding.ring import ALONE_ADVICE
 from antientropy.sharding.service import CLUSTER_SERVICE
+from gossiper import EndpointView
 from peerkit.logs import LogLimiter, get_logger
 
 logger = get_logger(__name__)
@@ -106,6 +107,7 @@ class PhaseRunner:
         replica: The local replica, if the member has rows.
         transport: The connections to the other replicas.
         timeout_seconds: The deadline of a call.
+        find_member: A function that returns what gossip knows of an endpoint.
     """
 
     def __init__(
@@ -115,8 +117,10 @@ class PhaseRunner:
         replica: LocalReplica | None,
         transport: PeerTransport,
         timeout_seconds: float,
+        *,
+        find_member: Callable[[str], EndpointView | None],
     ) -> None:
-        self.ring, self.timeout_seconds = ring, timeout_seconds
+        self.ring, self.timeout_seconds, self._find_member = ring, timeout_seconds, find_member
         self._exchange, self._replica, self._transport = exchange, replica, transport
         self._links: dict[str, ReplicaLink] = {}
         self._calls: set[asyncio.Task[Result]] = set()
@@ -231,9 +235,17 @@ class PhaseRunner:
         if is_stuck or asyncio.get_running_loop().time() >= phase.deadline:
             raise RequestError(
                 f"too few live replicas of partition {partition} have all of their rows"
-                f"{self._describe_uncounted(view, {})}; see `nodetool netstats`",
+                f"{self._describe_uncounted(view, {})}; {self._find_advice(view)}",
                 Reason.INCOMPLETE,
             )
+
+    def _find_advice(self, view: View) -> str:
+        """Return the error of one live replica that cannot get its rows, such as a stale one, or general advice."""
+        for host_id in sorted(filter(self.ring.is_member_alive, view.writable - view.complete)):
+            member = self._find_member(self.ring.roster.members[host_id].endpoint)
+            if member is not None and member.health_reason.startswith(ERROR_PREFIX):
+                return f"{member.endpoint} reports: {member.health_reason.removeprefix(ERROR_PREFIX)}"
+        return "see `nodetool netstats`"
 
     async def collect(
         self, phase: Phase, candidates: Sequence[str], is_quorum: Callable[[Collection[str]], bool]
@@ -292,7 +304,7 @@ class PhaseRunner:
 
     def _describe_uncounted(self, view: View, failures: Mapping[str, object]) -> str:
         """Return the part of a message that names the ``failures``, and each replica that is down or is filling."""
-        causes: dict[str, object] = dict.fromkeys(view.writable - view.complete, "is still receiving its rows")
+        causes: dict[str, object] = dict.fromkeys(view.writable - view.complete, "lacks rows")
         causes |= dict.fromkeys(filterfalse(self.ring.is_member_alive, view.writable), "is down")
         causes |= failures
         endpoints = self.ring.roster.endpoints

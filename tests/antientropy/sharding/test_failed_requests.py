@@ -7,7 +7,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from sharded_nodes import KEYS, ShardedCluster, fails_with, in_cluster
+from sharded_nodes import KEYS, ShardedCluster, back_up, fails_with, in_cluster
 
 from antientropy.core.tokens import PARTITIONS
 from antientropy.sharding.errors import Reason, RequestError
@@ -43,6 +43,25 @@ async def test_overdue_requests_are_rejected_only_behind_a_failing_store(
         puts = [cluster[1].put(b"%d" % number, LARGE_VALUE) for number in range(24)]
         results = await asyncio.gather(*puts, return_exceptions=True)
     assert Counter(getattr(result, "reason", "") for result in results) == expected
+
+
+@pytest.mark.slow
+@in_cluster
+async def test_request_names_the_stale_replica_and_what_to_do(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(2)
+    backup = back_up(cluster.stores[2])
+    await cluster.write(KEYS, deleted=True)
+    for _ in range(2):
+        await cluster.repair_all()
+    await cluster.kill(2)
+    cluster.stores[2] = backup
+    await cluster.start(2)
+    await cluster.wait_until(lambda: "stale" in cluster[2].gossiper.not_ready_reason())
+    await asyncio.sleep(3)
+    for node in cluster.nodes.values():
+        with pytest.raises(RequestError, match=f"{cluster.endpoint(2)} is stale.*empty store") as raised:
+            await node.get(KEYS[0])
+        assert raised.value.reason is Reason.INCOMPLETE
 
 
 @in_cluster

@@ -50,7 +50,8 @@ class Cluster:
         self.delays: dict[str, float] = {}
         self.results: dict[str, Result] = {}
         self.on_merge: Callable[[], object] = list
-        self.runner = PhaseRunner(self, self, None, self, TIMEOUT_SECONDS)
+        self.gossip: dict[str, Any] = {}
+        self.runner = PhaseRunner(self, self, None, self, TIMEOUT_SECONDS, find_member=self.gossip.get)
 
     def set_view(self, writable: str, complete: str, owners: str = "abc") -> None:
         self.roster.views, self.roster.owners = [build_view(writable, complete)] * PARTITIONS, [owners] * PARTITIONS
@@ -114,7 +115,9 @@ def test_member_calls_its_own_replica_directly() -> None:
     async def _(cluster: Cluster) -> None:
         replica = AsyncMock()
         replica.read.return_value = replica.write.return_value = pb.OperationResults(results=[DONE])
-        cluster.runner = PhaseRunner(cluster, cluster, replica, cluster, TIMEOUT_SECONDS)
+        cluster.runner = PhaseRunner(
+            cluster, cluster, replica, cluster, TIMEOUT_SECONDS, find_member=cluster.gossip.get
+        )
         await cluster.read()
         await cluster.write()
         calls = [(name, *request.operations) for name, (request,), _ in replica.method_calls]
@@ -259,7 +262,19 @@ def test_phase_waits_for_a_handoff_only_if_that_can_finish(obstacle: str, second
         with fails_with("incomplete") as raised:
             await cluster.read(seconds=1.1)
         assert (now() - started_at, cluster.merged) == (pytest.approx(seconds), "" if seconds else "ac")
-        assert "C: is still receiving its rows" in str(raised.value)
+        assert "C: lacks rows" in str(raised.value)
+
+
+@pytest.mark.parametrize(("reason", "advice"), [("store: is stale", "C reports: is stale"), ("loading", "netstats`")])
+def test_phase_quotes_only_a_store_error_of_a_live_replica_that_lacks_rows(reason: str, advice: str) -> None:
+    @play
+    async def _(cluster: Cluster) -> None:
+        cluster.set_view("abc", "b")
+        cluster.down = "a"
+        for name, health_reason in {"a": "store: outdated", "b": "store: unrelated", "c": reason}.items():
+            cluster.gossip[name] = SimpleNamespace(endpoint=name.upper(), health_reason=health_reason)
+        with pytest.raises(RequestError, match=f"{advice}$"):
+            await cluster.read()
 
 
 def test_error_keeps_its_cause_if_a_roster_cannot_be_saved_and_names_a_removed_member_by_its_id() -> None:
