@@ -39,6 +39,13 @@ async def test_cluster_is_created_when_a_majority_of_the_factor_has_joined(clust
 
 
 @in_cluster
+async def test_lone_node_says_that_it_may_lack_members_and_later_how_many(cluster: ShardedCluster) -> None:
+    await cluster.start(1)
+    assert "other members" in cluster[1].gossiper.not_ready_reason()
+    await cluster.wait_until(lambda: "start more nodes" in cluster[1].gossiper.not_ready_reason())
+
+
+@in_cluster
 async def test_node_that_is_leaving_does_not_create_the_cluster(cluster: ShardedCluster) -> None:
     cluster.replication_factor = 2
     await cluster.start(1)
