@@ -454,6 +454,7 @@ class Replica(BaseReplica):
 
     def __init__(self, store: RowStore, *, tree_depth: int | None = None) -> None:
         super().__init__(store, store, tree_depth)
+        self._open_future: Future[None] | None = None
 
     def __enter__(self) -> Replica:
         self.open()
@@ -503,9 +504,12 @@ class Replica(BaseReplica):
         """Run :meth:`open` in the replica's worker thread.
 
         Returns:
-            A future that completes when the index is built. Each caller gets its own, and may therefore cancel it.
+            A future that completes when the index is built. Calls made during a build share it, so do not cancel it.
         """
-        return self._worker.submit(self.open)
+        with self._log_lock:
+            if self._open_future is None or self._open_future.done():
+                self._open_future = self._worker.submit(self.open)
+            return self._open_future
 
     async def apply_rows(
         self, rows: RowBatch, skipped: SkippedRows, run_in_thread: ThreadRunner, count_rows: RowCounter = int

@@ -1,5 +1,6 @@
 """The thread for a replica's long-running work."""
 
+import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -37,3 +38,13 @@ class Worker(ThreadPoolExecutor):
         super().shutdown(wait, cancel_futures=cancel_futures)
         with self._job_lock:
             pass
+
+
+async def wait_for_build(build: Future[None], timeout_seconds: float) -> bool:
+    """Return whether ``build`` has completed in time, or raise its error. It continues for its other waiters."""
+    future = asyncio.wrap_future(build)
+    future.add_done_callback(lambda _: future.cancelled() or future.exception())  # asyncio would log a late failure.
+    if not (await asyncio.wait({future}, timeout=timeout_seconds))[0]:
+        return False
+    future.result()
+    return True

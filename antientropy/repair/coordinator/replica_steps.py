@@ -1,6 +1,5 @@
 """The steps that a replica adds before and after the comparison, and those of a row store."""
 
-import asyncio
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from typing import Protocol
@@ -8,6 +7,7 @@ from typing import Protocol
 from antientropy.core.hashing import EPOCH_MAX, is_newer_epoch, next_epoch
 from antientropy.core.modes import RepairMode
 from antientropy.index.replica import Replica
+from antientropy.index.worker import wait_for_build
 from antientropy.repair.coordinator.context import RepairContext, list_local_ranges
 from antientropy.repair.coordinator.progress import REPORT_INTERVAL_SECONDS
 from antientropy.repair.coordinator.scans import ScanClient
@@ -82,10 +82,5 @@ async def rebuild_index(context: RepairContext, epoch: int) -> None:
 
 
 async def _track_build(context: RepairContext, build: Future[None]) -> None:
-    future = asyncio.wrap_future(build)
-    try:
-        while not (await asyncio.wait({future}, timeout=REPORT_INTERVAL_SECONDS))[0]:
-            context.progress.report(f"Building the index: {int(context.replica.build_progress * 100)}% done")
-        future.result()
-    finally:
-        future.cancel()
+    while not await wait_for_build(build, REPORT_INTERVAL_SECONDS):
+        context.progress.report(f"Building the index: {int(context.replica.build_progress * 100)}% done")

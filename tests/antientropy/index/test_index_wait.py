@@ -1,15 +1,17 @@
 """Tests for repairs that start while a replica is still building its index."""
 
+import asyncio
 import threading
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from unittest.mock import patch
 
 import pytest
 from repair_cluster import join_messages, make_rows, memory_cluster, run_repair
 
 from antientropy import MemoryRowStore, RepairState, StoreError, limits
-from antientropy.repair.coordinator import session
+from antientropy.index.replica import Replica
+from antientropy.repair.coordinator import replica_steps, session
 from antientropy.repair.participant import validation
 from antientropy.stores.source import StoreReader
 from peerkit.rpc.fake_network import Crossing
@@ -85,3 +87,37 @@ async def test_repair_can_be_cancelled_while_waiting_for_the_local_index() -> No
         local.unblocked.set()
         assert (await run_repair(nodes[0]))[-1].state is RepairState.COMPLETED
         assert nodes.is_converged()
+
+
+async def test_slow_build_that_fails_reports_its_error_to_a_later_request() -> None:
+    store = BlockedStore()
+    store.is_broken = True
+    with closing(Replica(store)) as replica, patch.object(store, "read", wraps=store.read) as read:
+        assert not await validation.wait_briefly_for_index(replica)
+        asyncio.get_running_loop().call_soon(store.unblocked.set)
+        with patch.object(validation, "_INDEX_WAIT_SECONDS", 20), pytest.raises(StoreError, match="disk failure"):
+            await validation.wait_briefly_for_index(replica)
+    assert read.call_count == 1
+
+
+@pytest.mark.parametrize("waiter", ["peer", "repair"])
+async def test_waiter_that_gives_up_leaves_a_queued_build_to_the_others(waiter: str) -> None:
+    resume = threading.Event()
+    async with memory_cluster(MemoryRowStore(), MemoryRowStore()) as nodes:
+        service = nodes[0].service
+        replica = service.node.replicas["kv"]
+        await asyncio.wrap_future(replica.open_in_background())
+        replica._worker.submit(resume.wait, 20)
+        replica.store.interrupted_write_count += 1
+        build = replica.open_in_background()
+        if waiter == "peer":
+            assert not await validation.wait_briefly_for_index(replica)
+        else:
+            with patch.object(replica_steps, "REPORT_INTERVAL_SECONDS", 0.01):
+                async for update in service.repair("kv"):
+                    if "Building the index" in update.message:
+                        await service.cancel(update.repair_id)
+        await asyncio.sleep(0)  # A cancellation reaches the thread's future through a callback.
+        resume.set()
+        assert not build.cancelled()
+        await asyncio.wrap_future(build)

@@ -362,17 +362,6 @@ def test_write_just_after_opening_a_reader_is_not_lost() -> None:
             assert_index_matches_rows(replica, part, purge_watermarks)
 
 
-def test_caller_that_gives_up_on_a_queued_build_does_not_cancel_it_for_another() -> None:
-    replica, resume = Replica(MemoryRowStore()), threading.Event()
-    replica._worker.submit(resume.wait, 20)
-    patient, impatient = replica.open_in_background(), replica.open_in_background()
-    assert impatient.cancel()
-    resume.set()
-    patient.result(20)
-    assert replica.is_ready
-    replica.close()
-
-
 def test_closing_the_replica_aborts_its_scan() -> None:
     store = MemoryRowStore()
     store.apply([Row(b"key%d" % number, 1, b"") for number in range(100)])
