@@ -97,8 +97,12 @@ function connect() {
   share("start", null, Date.now() + Math.random());
   eventSource = new EventSource(`${BASE}live`);
   for (const name of Object.keys(HANDLERS)) eventSource.addEventListener(name, (event) => share(name, event.data));
-  // The browser has closed the stream if it received a status such as 503, or a proxy's 502.
-  eventSource.onerror = ({ target }) => share("end", target.readyState === EventSource.CLOSED ? "has too many open pages or is not running" : "is not responding");
+  eventSource.onerror = ({ target }) => {
+    // The browser has closed the stream if it received a status such as 503, or a proxy's 502.
+    const reason = target.readyState === EventSource.CLOSED ? "has too many open pages or is not running" : "is not responding";
+    // A proxy may end a stream that has had a tick, so only the next one can show a fault.
+    share("end", offsetMin < Infinity ? "" : reason);
+  };
 }
 
 function suspend() {
@@ -109,6 +113,7 @@ function suspend() {
 function resume() {
   if (!isSuspended) return;
   isSuspended = false;
+  showStatus(false, "The browser had suspended this tab.");
   connect();
 }
 

@@ -242,13 +242,21 @@ def test_seven_tabs_stay_current_and_outlive_the_tab_that_has_the_stream(site: S
 def test_tab_that_is_closing_or_frozen_opens_no_stream_until_it_returns(
     site: Site, leaving: str, returning: str
 ) -> None:
-    dispatch = "kind => document.dispatchEvent(new Event(kind, { bubbles: true }))"
+    dispatch = "kind => { document.dispatchEvent(new Event(kind, { bubbles: true })); return $('notice').innerText; }"
     expect_current(site.page)
     site.page.evaluate(dispatch, leaving)
     assert site.page.evaluate("connect(); eventSource === null")  # Its timers may still fire.
     site.observer.publish({"note": "in the meantime"})
-    site.page.evaluate(dispatch, returning)
+    assert "out of date" in site.page.evaluate(dispatch, returning)
     expect(site.page.locator(".says")).to_contain_text("in the meantime")
+    expect_current(site.page)
+
+
+def test_stream_that_ends_once_is_replaced_without_a_notice(site: Site) -> None:
+    expect_current(site.page)
+    assert not site.page.evaluate("eventSource.dispatchEvent(new Event('error')); $('notice').innerText")
+    site.observer.publish({"note": "on the next stream"})
+    expect(site.page.locator(".says")).to_contain_text("on the next stream")
 
 
 def test_tab_shows_an_outage_while_only_another_tab_tries_to_connect(site: Site) -> None:
