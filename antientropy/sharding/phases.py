@@ -245,7 +245,7 @@ class PhaseRunner:
             member = self._find_member(self.ring.roster.members[host_id].endpoint)
             if member is not None and member.health_reason.startswith(ERROR_PREFIX):
                 return f"{member.endpoint} reports: {member.health_reason.removeprefix(ERROR_PREFIX)}"
-        return "see `nodetool netstats`"
+        return "see `nodetool status`"
 
     async def collect(
         self, phase: Phase, candidates: Sequence[str], is_quorum: Callable[[Collection[str]], bool]

@@ -265,7 +265,7 @@ def test_phase_waits_for_a_handoff_only_if_that_can_finish(obstacle: str, second
         assert "C: lacks rows" in str(raised.value)
 
 
-@pytest.mark.parametrize(("reason", "advice"), [("store: is stale", "C reports: is stale"), ("loading", "netstats`")])
+@pytest.mark.parametrize(("reason", "advice"), [("store: is stale", "C reports: is stale"), ("loading", "status`")])
 def test_phase_quotes_only_a_store_error_of_a_live_replica_that_lacks_rows(reason: str, advice: str) -> None:
     @play
     async def _(cluster: Cluster) -> None:
